@@ -1,122 +1,229 @@
-"""DNS queries over UDP of a single server: queries per second and p99 latency, beside a real Consul.
+"""DNS queries over UDP at leader, follower and client agent: queries per second and p99, beside Consul and nsd.
 
-    scripts/bench dns [CASE...] [--rounds 5] [--seconds 2] [--sockets 1 20] [--against REV] [--profile FILE]
+    scripts/bench dns [CASE...] [--rounds 5] [--seconds 0.4] [--sockets 20] [--against REV] [--profile FILE]
 
-dnsperf on loopback with 100 queries under way, from 1 and from 20 sockets. Cases: a node's address, addresses and SRV
-of a service with 3 and with 100 instances. Latencies are of runs of their own, for telling each costs the load
-generator time. Closes with a table; the exit code is 1 when a ratio to Consul misses its goal.
+dnsperf with 100 queries under way; three servers, and a client agent that is made to ask the leader. At the leader: a
+node's address (node), addresses and SRV of a service of 3 instances (a, srv) and of 100 (a-100, srv-100). A round of
+cold asks for 2,000 nodes that were never asked for, once each. In changing, an instance of the service gets another
+address 20 times a second. follower and client are case a there, and have the forms -cold and -changing too.
+
+nsd (Debian's package; one process, a fixed zone) shows what machine and load generator allow. But for cold names,
+latencies are of runs of their own: telling each costs the generator time. The exit code is 1 when a goal is missed.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import itertools
 import json
+import os
 import re
+import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
-from dataclasses import replace
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from scripts.benches.frame import CONSUL, OURS, Make, Server, fleet, makes, parser, spread
-from testbed.programs import Missing, program
+from scripts.benches.frame import OURS, Load, Make, Meter, Server, count, first_line, fleet, makes, parser
+from scripts.benches.rounds import NSD, Rounds, alternate, conclude
+from scripts.benches.ways import CLIENT, FOLLOWER, LEADER, Datacenter, datacenters
+from testbed.processes import DNS_PORT, AgentProcess, processor_s
+from testbed.waiting import until
 
-DNS_PORT = 8600
 OUTSTANDING = 100
+COLD_NAMES = 2000
+CHANGE_EVERY_S = 0.05
+WEB, COLD = "web.service.consul A", "cold{}.node.consul A"
+
+
+@dataclass(frozen=True)
+class Case:
+    """What is asked where. `goal` is the least rate, as a multiple of Consul's."""
+
+    way: str
+    question: str
+    goal: float = 1.0
+    with_nsd: bool = False
+    changing: bool = False
+
+
 CASES = {
-    "node A": ("golden0.node.consul", "A", 2.0),
-    "service A, 3": ("web.service.consul", "A", 2.0),
-    "service SRV, 3": ("web.service.consul", "SRV", 2.0),
-    "service A, 100": ("many.service.consul", "A", 1.0),
-    "service SRV, 100": ("many.service.consul", "SRV", 1.0),
+    "node": Case(LEADER, "golden0.node.consul A", 2, with_nsd=True),
+    "a": Case(LEADER, WEB, 2, with_nsd=True),
+    "srv": Case(LEADER, "web.service.consul SRV", 2, with_nsd=True),
+    "a-100": Case(LEADER, "many.service.consul A"),
+    "srv-100": Case(LEADER, "many.service.consul SRV"),
+    "cold": Case(LEADER, COLD, with_nsd=True),
+    "changing": Case(LEADER, WEB, changing=True),
+    "follower": Case(FOLLOWER, WEB, 2),
+    "follower-cold": Case(FOLLOWER, COLD),
+    "follower-changing": Case(FOLLOWER, WEB, changing=True),
+    "client": Case(CLIENT, WEB, 2),
+    "client-cold": Case(CLIENT, COLD),
+    "client-changing": Case(CLIENT, WEB, changing=True),
 }
-"""Name of a case -> (name, type, what queries/s must at least be as a multiple of Consul's)."""
 
-RATE = re.compile(r"Queries per second:\s+([\d.]+)")
-LOST = re.compile(r"Queries lost:\s+(\d+)")
-ANSWER = re.compile(rb"^> (\S+) \S+ \S+ ([\d.]+)", re.MULTILINE)
+SENT = re.compile(r"Queries sent:\s+(\d+)")
+GOOD = re.compile(r"Response codes:.*NOERROR (\d+)")
+DURATION = re.compile(r"Run time \(s\):\s+([\d.]+)")
+LATENCY = re.compile(r"^> NOERROR \S+ \S+ ([\d.]+)", re.MULTILINE)
 
 
-def fill(agent: Server) -> None:
-    """The catalog that the cases ask for."""
-    for service, instances in (("web", 3), ("many", 100)):
+def fill(agent: Server, cold: int = 0) -> None:
+    """The catalog that the cases ask for, with `cold` nodes more."""
+
+    def operation(kind: str, row: dict[str, object], **more: str) -> dict[str, object]:
+        return {kind: {"Verb": "set", kind: row, **more}}
+
+    operations = []
+    for service, prefix, net, instances in (("web", "golden", 1, 3), ("many", "n", 2, 100)):
         for number in range(instances):
-            node = f"{'golden' if service == 'web' else 'n'}{number}"
-            row = {
-                "Node": node,
-                "Address": f"10.{1 if service == 'web' else 2}.0.{number + 1}",
-                "Service": {"ID": f"{service}{number}", "Service": service, "Port": 8080},
-                "Checks": [
-                    {"Node": node, "CheckID": "host", "Name": "host", "Status": "passing"},
-                    {"Node": node, "CheckID": "up", "Name": "up", "Status": "passing",
-                     "ServiceID": f"{service}{number}"},
-                ],
-            }  # fmt: skip
-            status, answer = agent.request("PUT", "/v1/catalog/register", json.dumps(row).encode())
-            if status != 200:
-                sys.exit(f"bench: {agent.name} refused {node}: {status} {answer!r}")
+            node, instance = f"{prefix}{number}", f"{service}{number}"
+            check = {"Node": node, "Status": "passing"}
+            operations += [
+                operation("Node", {"Node": node, "Address": f"10.{net}.0.{number + 1}"}),
+                operation("Service", {"ID": instance, "Service": service, "Port": 8080}, Node=node),
+                operation("Check", check | {"CheckID": "host", "Name": "host"}),
+                operation("Check", check | {"CheckID": "up", "Name": "up", "ServiceID": instance}),
+            ]
+    operations += [operation("Node", {"Node": f"cold{number}", "Address": "10.3.0.1"}) for number in range(cold)]
+    agent.transact(operations)
 
 
-def dnsperf(agent: Server, question: str, sockets: int, seconds: float, *options: str) -> bytes:
-    """What dnsperf printed about one question asked again and again."""
-    with tempfile.NamedTemporaryFile("w", suffix=".queries") as file:
-        file.write(question + "\n")
-        file.flush()
-        done = subprocess.run(
-            [program("dnsperf"), "-s", agent.address, "-p", str(DNS_PORT), "-d", file.name, "-c", str(sockets),
-             "-q", str(OUTSTANDING), "-l", f"{seconds:g}", *options],
-            capture_output=True, stdin=subprocess.DEVNULL, check=True,
+@contextlib.contextmanager
+def changes(leader: Server) -> Iterator[None]:
+    """Meanwhile an instance of the service keeps changing its address."""
+    over = threading.Event()
+
+    def change() -> None:
+        while not over.wait(CHANGE_EVERY_S - time.monotonic() % CHANGE_EVERY_S):
+            row = {"Node": "golden2", "Address": f"10.1.1.{int(time.monotonic() / CHANGE_EVERY_S) % 250 + 1}"}
+            leader.put("/v1/catalog/register", json.dumps(row).encode())
+
+    with ThreadPoolExecutor(1) as thread:
+        changer = thread.submit(change)
+        try:
+            yield
+        finally:
+            over.set()
+        changer.result()
+
+
+class Nsd(AgentProcess):
+    """It answers from a process that it has forked."""
+
+    def cpu_s(self) -> float:
+        family = [self.pid]
+        for pid in family:
+            family += map(int, subprocess.run(["pgrep", "-P", str(pid)], capture_output=True).stdout.split())
+        return sum(processor_s(pid)[0] for pid in family)
+
+
+@contextlib.contextmanager
+def nsd(address: str, folder: Path, cold: int) -> Iterator[Nsd | None]:
+    """An nsd with the same records; None where there is none."""
+    path = shutil.which("nsd", path=f"{os.environ['PATH']}:/usr/sbin")
+    print(f"nsd: {first_line(path, '-v')}" if path else "without nsd (Debian package nsd)", flush=True)
+    if path is None:
+        yield None
+        return
+    records = ["$ORIGIN consul.", "$TTL 0", "@ SOA ns hostmaster 1 3600 600 86400 0"]
+    for number in range(3):
+        records += [f"{name} A 10.1.0.{number + 1}" for name in (f"golden{number}.node", "web.service")]
+        records.append(f"web.service SRV 1 1 8080 golden{number}.node")
+    records += [f"cold{number}.node A 10.3.0.1" for number in range(cold)]
+    (folder / "zone").write_text("\n".join(records) + "\n")
+    (folder / "nsd.conf").write_text(f"""
+        server:
+            ip-address: {address}@{DNS_PORT}
+            zonesdir: "{folder}"
+            xfrdir: "{folder}"
+            username: ""
+            pidfile: ""
+            database: ""
+            xfrdfile: ""
+            zonelistfile: zones
+            rrl-ratelimit: 0
+        remote-control:
+            control-enable: no
+        zone:
+            name: consul
+            zonefile: zone
+    """)
+    server = Nsd([path, "-d", "-c", str(folder / "nsd.conf")], address, folder / "nsd.log").start()
+    try:
+        if not until(lambda: "nsd started" in server.log(), 10, every_s=0.02):
+            sys.exit(f"bench: nsd did not start:\n{server.log()}")
+        yield server
+    finally:
+        server.stop()
+
+
+def dnsperf(agents: Sequence[AgentProcess], questions: Sequence[str], sockets: int, *options: str) -> Load:
+    """Ask the first of `agents`. Latencies are known with the option `-v` only."""
+    with tempfile.NamedTemporaryFile("w", suffix=".queries") as file, tempfile.TemporaryFile("w+") as output:
+        print(*questions, sep="\n", file=file, flush=True)
+        meter = Meter(agents)
+        subprocess.run(
+            ["dnsperf", "-s", agents[0].address, "-p", str(DNS_PORT), "-d", file.name, "-c", str(sockets),
+             "-q", str(OUTSTANDING), *options],
+            stdout=output, stdin=subprocess.DEVNULL, check=True,
         )  # fmt: skip
-    return done.stdout
+        used = meter.read()
+        output.seek(0)
+        text = output.read()
+    sent, good, duration = SENT.search(text), GOOD.search(text), DURATION.search(text)
+    if not (sent and good and duration):
+        sys.exit(f"bench: {agents[0].address} does not answer {questions[0]}:\n{text[-1000:]}")
+    times = sorted(map(float, LATENCY.findall(text))) or [0.0]
+    p50, p99 = times[len(times) // 2], times[len(times) * 99 // 100]
+    return Load(int(good[1]), float(duration[1]), p50, p99, int(sent[1]) - int(good[1]), *used)
 
 
 def rate(agent: Server, question: str, sockets: int, seconds: float) -> float:
     """Queries answered per second."""
-    text = dnsperf(agent, question, sockets, seconds).decode()
-    lost, found = LOST.search(text), RATE.search(text)
-    if found is None or lost is None or int(lost[1]) or "NOERROR" not in text:
-        sys.exit(f"bench: {agent.name} does not answer {question}:\n{text}")
-    return float(found[1])
+    load = dnsperf([agent], [question], sockets, "-l", f"{seconds:g}")
+    if load.errors:
+        sys.exit(f"bench: {agent.name} did not answer {load.errors} queries for {question}")
+    return load.rate
 
 
-def p99_ms(agent: Server, question: str, sockets: int, seconds: float) -> float:
-    """The latency, in milliseconds, under which 99 of 100 queries were answered, at full load."""
-    times = sorted(float(found[1]) for found in ANSWER.findall(dnsperf(agent, question, sockets, seconds, "-v")))
-    if not times:
-        sys.exit(f"bench: no latencies of {agent.name} for {question}")
-    return times[len(times) * 99 // 100] * 1e3
+class Comparison:
+    """The servers, and how many of the cold names each has been asked."""
 
+    def __init__(self, clusters: dict[str, Datacenter], anchor: Nsd | None, options: argparse.Namespace) -> None:
+        self._clusters, self._anchor, self._options = clusters, anchor, options
+        self._unasked: dict[tuple[str, str], Iterator[int]] = defaultdict(itertools.count)
 
-def compare(agents: Sequence[Server], case: str, sockets: int, options: argparse.Namespace) -> tuple[list[str], bool]:
-    """Lines of the table, ours first and one for each other make, and whether the goal was reached."""
-    name, type_, goal = CASES[case]
-    question = f"{name} {type_}"
-    rates: list[list[float]] = [[] for _ in agents]
-    latencies: list[list[float]] = [[] for _ in agents]
-    for agent in agents:
-        dnsperf(agent, question, sockets, 0.5)  # warm
-    for _ in range(options.rounds):
-        for agent, found in zip(agents, rates, strict=True):
-            found.append(rate(agent, question, sockets, options.seconds))
-        for agent, found in zip(agents, latencies, strict=True):
-            found.append(p99_ms(agent, question, sockets, options.seconds))
-    lines, good = [], True
-    for agent, rated, late in zip(agents, rates, latencies, strict=True):
-        label = agent.make.label
-        line = (
-            f"{case:<17}{sockets:>8}  {label:<8}{statistics.median(rated):8.0f} q/s {statistics.median(late):7.2f} ms"
-        )
-        if label != OURS:
-            ratios = [mine / theirs for mine, theirs in zip(rates[0], rated, strict=True)]
-            slower = [mine / theirs for mine, theirs in zip(latencies[0], late, strict=True)]
-            line += f"  ours/{label}: {spread(ratios)}, p99 {spread(slower)}"
-            if label == CONSUL and (statistics.median(ratios) < goal or statistics.median(slower) > 1.0):
-                line, good = f"{line}  goal: {goal:g}, p99 1", False
-        lines.append(line)
-    return lines, good
+    def run(self, name: str, sockets: int) -> Rounds:
+        """The rounds of one case."""
+        case = CASES[name]
+
+        def measure(label: str, seconds: float) -> Load:
+            def generate(agents: Sequence[AgentProcess]) -> Load:
+                if case.question == COLD:
+                    numbers = itertools.islice(self._unasked[label, case.way], COLD_NAMES)
+                    return dnsperf(agents, [COLD.format(number) for number in numbers], sockets, "-n", "1", "-v")
+                load = dnsperf(agents, [case.question], sockets, "-l", f"{seconds:g}")
+                timed = dnsperf(agents, [case.question], sockets, "-l", f"{seconds / 2:g}", "-v")
+                return replace(load, p50_s=timed.p50_s, p99_s=timed.p99_s, errors=load.errors + timed.errors)
+
+            if label == NSD:
+                return generate([self._anchor])
+            with changes(self._clusters[label].leader()) if case.changing else contextlib.nullcontext():
+                return self._clusters[label].measure(case.way, generate)
+
+        labels = [*self._clusters, *([NSD] if case.with_nsd and self._anchor else [])]
+        title = f"dns {name}" + (f", sockets: {sockets}" if len(self._options.sockets) > 1 else "")
+        return alternate(title, labels, self._options, measure, goal=case.goal, warm_s=0.1)
 
 
 def profiled(make: Make, file: str) -> Make:
@@ -127,44 +234,36 @@ def profiled(make: Make, file: str) -> Make:
 
 def main(arguments: list[str]) -> int:
     """Run the cases."""
-    wanted = parser(__doc__, rounds=5, seconds=2)
+    wanted = parser(__doc__, rounds=5, seconds=0.4)
     wanted.add_argument("cases", nargs="*", metavar="CASE", help=f"of: {', '.join(CASES)}")
-    wanted.add_argument("--sockets", type=int, nargs="*", default=[1, 20])
-    wanted.add_argument("--profile", metavar="FILE", help="run our agent under cProfile")
-    wanted.add_argument("--config", metavar="JSON", default="{}", help="further configuration of all agents")
+    wanted.add_argument("--sockets", type=count, nargs="+", default=[20])
+    wanted.add_argument("--profile", metavar="FILE", help="cProfile's output for our agent that the last case asks")
+    wanted.add_argument("--config", metavar="JSON", type=json.loads, default={}, help="more for all agents")
     options = wanted.parse_args(arguments)
     if unknown := [case for case in options.cases if case not in CASES]:
         wanted.error(f"no case {', '.join(unknown)}; there are: {', '.join(CASES)}")
-    try:
-        program("dnsperf")
-    except Missing as reason:
-        sys.exit(f"bench: {reason}")
-    lines, all_good = [], True
+    if shutil.which("dnsperf") is None:
+        sys.exit("bench: no `dnsperf` on this machine (Debian package dnsperf)")
+    names = list(dict.fromkeys(options.cases or CASES))
+    has_cold = any(CASES[name].question == COLD for name in names)
+    cold = COLD_NAMES * (options.rounds + 1) * len(options.sockets) if has_cold else 0
     with (
         makes(options) as found,
-        fleet(options) as started,
-        tempfile.NamedTemporaryFile("w", suffix=".json") as file,
+        tempfile.TemporaryDirectory(prefix="bench-") as scratch,
+        nsd(f"{options.net}.10", Path(scratch), cold) as anchor,
+        fleet(options) as agents,
     ):
         if options.profile:
             found[0] = profiled(found[0], options.profile)
-        quiet = {"connect": {"enabled": False}, "disable_update_check": True, "log_level": "warn"}
-        json.dump(quiet | json.loads(options.config), file)
-        file.flush()
-        agents = [started.cluster(make, extra=["-config-file", file.name])[0] for make in found]
-        for agent in agents:
-            fill(agent)
-        for case in options.cases or CASES:
-            for sockets in options.sockets:
-                rows, good = compare(agents, case, sockets, options)
-                print(*rows, sep="\n", flush=True)
-                lines += rows
-                all_good = all_good and good
+        config = Path(scratch) / "agent.json"
+        config.write_text(json.dumps({"connect": {"enabled": False}, "log_level": "warn"} | options.config))
+        clusters = datacenters(
+            agents, found, 3, client=True, fill=lambda at: fill(at, cold), extra=[f"-config-file={config}"]
+        )
+        comparison = Comparison(clusters, anchor, options)
+        results = [comparison.run(name, sockets) for name in names for sockets in options.sockets]
         if options.profile:
-            agents[0].signal(signal.SIGINT)
-            agents[0].wait()
-    print("", "case             sockets  make       rate       p99", *lines, sep="\n")
-    return 0 if all_good else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+            asked = clusters[OURS].entry(CASES[names[-1]].way)
+            asked.signal(signal.SIGINT)
+            asked.wait()
+    return conclude(results)

@@ -1,4 +1,4 @@
-"""What every subject needs: agents of several makes side by side, their CPU time, load by wrk, ratios of rounds.
+"""What every subject needs: agents of several makes side by side, their CPU time, load by wrk.
 
 A *make* is a program that can be an agent: this tree, a commit of it (`--against`), a real Consul. A subject starts the
 same cluster of each make, warms them up, and measures them in turn, round after round; what is printed is the median
@@ -10,16 +10,21 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
+import json
 import os
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from testbed.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
 from testbed.programs import Missing, program, real_consul
@@ -27,6 +32,17 @@ from testbed.programs import Missing, program, real_consul
 FIRST_ADDRESS = 11
 START_TIMEOUT_S = 30.0
 OURS, CONSUL = "ours", "consul"
+PER_TXN = 64
+"""Operations in a transaction, the most there may be."""
+
+T = TypeVar("T")
+
+
+def count(text: str) -> int:
+    """An option's value that counts something."""
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be 1 or more")
+    return int(text)
 
 
 def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.ArgumentParser:
@@ -34,7 +50,7 @@ def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.Argument
     made = argparse.ArgumentParser(
         prog="scripts/bench", description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    made.add_argument("--rounds", type=int, default=rounds, help=f"how often each is measured ({rounds})")
+    made.add_argument("--rounds", type=count, default=rounds, help=f"how often each is measured ({rounds})")
     made.add_argument("--seconds", type=float, default=seconds, help=f"length of one measurement ({seconds:g})")
     made.add_argument("--against", metavar="REV", help="also measure this commit of the project")
     made.add_argument("--no-consul", action="store_true", help="without a real Consul")
@@ -62,23 +78,57 @@ def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
         found = [Make(OURS, (options.python, "-m", "pyconsul_agent"), ROOT)]
         tree = Path(scratch) / "tree"
+        print(f"interpreter: {interpreter(options.python)}; {os.cpu_count()} processors", flush=True)
         try:
             if options.against:
                 git("worktree", "add", "--detach", "--force", str(tree), options.against)
                 label = git("rev-parse", "--short", options.against)
                 found.append(Make(label, (options.python, "-m", "pyconsul_agent"), tree))
+            side_by_side(found, lambda make: compile_python(options.python, make.folder))
             if not options.no_consul:
                 try:
                     found.append(Make(CONSUL, (real_consul(),), Path(scratch)))
+                    print(f"{CONSUL}: {first_line(*found[-1].command, 'version')}", flush=True)
                 except Missing as error:
                     print(f"without a real Consul: {error}", flush=True)
-            for make in found:
-                if make.label != CONSUL:
-                    compile_python(options.python, make.folder)
             yield found
         finally:
             if tree.exists():
                 git("worktree", "remove", "--force", str(tree))
+
+
+_BUILD = """
+import json, os, platform, sys, sysconfig
+flags = [str(sysconfig.get_config_var(name)) for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS")]
+print(json.dumps([platform.python_version(), os.path.realpath(sys.executable), " ".join(flags)]))
+"""
+
+
+def interpreter(python: str) -> str:
+    """Version and path of a Python, and whether it was built with profile-guided optimization."""
+    version, path, flags = json.loads(first_line(python, "-c", _BUILD))
+    if "--enable-optimizations" in flags or "-fprofile-use" in flags:
+        build = "PGO (by its build flags)"
+    elif Path(path).parent == Path("/usr/bin") and Path("/etc/debian_version").exists():
+        build = "PGO (as Debian's package)"  # its sysconfig describes another build, that of the shared library
+    else:
+        build = "NO PGO in its build flags"
+    return f"Python {version}, {path}, {build}"
+
+
+def first_line(*command: str) -> str:
+    """Of what a program prints."""
+    try:
+        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        sys.exit(f"bench: {error}")
+    return done.stdout.partition("\n")[0]
+
+
+def side_by_side(found: Sequence[Make], prepare: Callable[[Make], T]) -> dict[str, T]:
+    """What `prepare` gives for each make, by label; all run at the same time."""
+    with ThreadPoolExecutor(len(found)) as threads:
+        return dict(zip((make.label for make in found), threads.map(prepare, found), strict=True))
 
 
 def git(*arguments: str) -> str:
@@ -117,6 +167,17 @@ class Server(AgentProcess):
         reply = self.call(method, path, body, timeout_s=10)
         return reply.status, reply.body
 
+    def put(self, path: str, body: bytes) -> None:
+        """A PUT that must succeed. Raises RuntimeError."""
+        status, answer = self.request("PUT", path, body)
+        if status != 200:
+            raise RuntimeError(f"{self.name} refused {path}: {status} {answer[:300]!r}")
+
+    def transact(self, operations: Sequence[object]) -> None:
+        """Apply operations in as few transactions as may be."""
+        for begin in range(0, len(operations), PER_TXN):
+            self.put("/v1/txn", json.dumps(operations[begin : begin + PER_TXN]).encode())
+
     def tried(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
         """The same; (0, b"") when there is no answer."""
         try:
@@ -131,7 +192,7 @@ class Fleet:
     def __init__(self, net: str, folder: Path, multiplier: int = 1) -> None:
         """`multiplier` is the servers' `raft_multiplier`."""
         self._net, self._folder, self._multiplier = net, folder, multiplier
-        self._next = FIRST_ADDRESS
+        self._hosts = itertools.count(FIRST_ADDRESS)
         self._servers: list[Server] = []
 
     def cluster(self, make: Make, count: int = 1, extra: Sequence[str] = ()) -> list[Server]:
@@ -158,8 +219,7 @@ class Fleet:
         return self._launch(server.make, server.name, self._address() if moved else server.address, server.flags)
 
     def _address(self) -> str:
-        self._next += 1
-        return f"{self._net}.{self._next - 1}"
+        return f"{self._net}.{next(self._hosts)}"
 
     def client(self, make: Make, servers: Sequence[Server], extra: Sequence[str] = ()) -> Server:
         """A client agent of these servers, once it knows their leader."""
@@ -176,6 +236,7 @@ class Fleet:
 
     def _launch(self, make: Make, name: str, address: str, flags: Sequence[str], *, server: bool = True) -> Server:
         fixed = ["-disable-host-node-id", f"-hcl=performance{{raft_multiplier={self._multiplier}}}"]
+        fixed.append("-hcl=disable_update_check=true")
         made = Server(make, name, address, self._folder, flags, [*(["-server"] if server else []), *fixed])
         self._servers.append(made.start())
         return made
@@ -252,6 +313,12 @@ class Load:
     errors: int
     cpu_s: float
     others: float
+    generator_s: float = 0.0
+    """Processor time of the load generator."""
+    way: str = ""
+    """The agents that the requests went to, where that was looked at."""
+    astray: bool = False
+    """Whether that is another way than the case asks for."""
 
     @property
     def rate(self) -> float:
@@ -275,17 +342,44 @@ def wrk(
         file.write(script + _DONE)
         file.flush()
         command = [
-            program("wrk"), "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "-s", file.name,
+            program("wrk"), "-t1", f"-c{connections}", f"-d{int(seconds) + 1}s", "-s", file.name,
             (base or servers[0].url) + path,
         ]  # fmt: skip
-        cpu, children, busy = sum(server.cpu_s() for server in servers), os.times(), Busy()
-        done = subprocess.run(command, capture_output=True, text=True, check=True, stdin=subprocess.DEVNULL)
-        used = sum(server.cpu_s() for server in servers) - cpu
-        after = os.times()
-    line = next(line for line in done.stdout.splitlines() if line.startswith("BENCH "))
+        meter = Meter(servers)
+        output = _interrupted(command, seconds)
+    line = next(line for line in output.splitlines() if line.startswith("BENCH "))
     requests, duration, p50, p99, errors = map(int, line.split()[1:])
-    own = after.children_user - children.children_user + after.children_system - children.children_system
-    return Load(requests, duration / 1e6, p50 / 1e6, p99 / 1e6, errors, used, busy.others(used + own))
+    return Load(requests, duration / 1e6, p50 / 1e6, p99 / 1e6, errors, *meter.read())
+
+
+def _interrupted(command: Sequence[str], seconds: float) -> str:
+    """What wrk prints when SIGINT ends it after `seconds` of load: its own `-d` knows only whole ones."""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL) as process:
+        while process.poll() is None and len(os.listdir(f"/proc/{process.pid}/task")) < 2:
+            time.sleep(0.002)  # the load begins with its second thread
+        time.sleep(max(0.05, seconds - 0.05))  # which looks for the end every 0.1 s
+        process.send_signal(signal.SIGINT)
+        output, _ = process.communicate()
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command, output)
+    return output
+
+
+class Meter:
+    """Processor time since this was made. The load generator is a child process that ends meanwhile."""
+
+    def __init__(self, servers: Sequence[AgentProcess]) -> None:
+        self._servers = servers
+        self._began, self._busy = self._used(), Busy()
+
+    def _used(self) -> tuple[float, float]:
+        times = os.times()
+        return sum(server.cpu_s() for server in self._servers), times.children_user + times.children_system
+
+    def read(self) -> tuple[float, float, float]:
+        """`cpu_s`, `others` and `generator_s` of a Load."""
+        servers, generator = (now - began for now, began in zip(self._used(), self._began, strict=True))
+        return servers, self._busy.others(servers + generator), generator
 
 
 class Busy:
@@ -308,69 +402,11 @@ def _processors() -> tuple[float, float]:
     return (sum(ticks) - ticks[3] - ticks[4]) / TICKS, sum(ticks) / TICKS
 
 
-# --- rounds and ratios ----------------------------------------------------------------------------------------
-
-
-@dataclass
-class Rounds:
-    """Measurements by make's label, one list entry a round."""
-
-    title: str
-    loads: dict[str, list[Load]] = field(default_factory=dict)
-
-    def add(self, label: str, load: Load) -> None:
-        """A measurement of this round."""
-        self.loads.setdefault(label, []).append(load)
-
-    def lines(self) -> Iterator[str]:
-        """What is printed: a line for each make that ours is compared with."""
-        ours = self.loads[OURS]
-        yield f"{self.title}: ours {_line(ours)}"
-        for label, theirs in self.loads.items():
-            if label == OURS:
-                continue
-            rate = spread([a.rate / b.rate for a, b in zip(ours, theirs, strict=True)])
-            p99 = spread([a.p99_s / b.p99_s for a, b in zip(ours, theirs, strict=True)])
-            cpu = spread([a.cpu_us / b.cpu_us for a, b in zip(ours, theirs, strict=True) if b.cpu_us])
-            yield f"    {label} {_line(theirs)}"
-            yield f"    ours/{label}: requests/s {rate}, p99 {p99}, cpu/request {cpu}"
-
-
-def _line(loads: list[Load]) -> str:
-    middle = statistics.median
-    errors = sum(load.errors for load in loads)
-    return (
-        f"{middle(load.rate for load in loads):,.0f}/s p50 {middle(load.p50_s for load in loads) * 1e3:.2f} ms "
-        f"p99 {middle(load.p99_s for load in loads) * 1e3:.2f} ms cpu {middle(load.cpu_us for load in loads):.0f} us, "
-        f"others used {middle(load.others for load in loads) * 100:.0f}% of the machine"
-        + (f", {errors} ERRORS" if errors else "")
-    )
-
-
 def spread(values: Sequence[float]) -> str:
     """Median (least-most)."""
     if not values:
         return "-"
     return f"{statistics.median(values):.2f} ({min(values):.2f}-{max(values):.2f})"
-
-
-def alternate(
-    title: str,
-    makes_: Sequence[Make],
-    rounds: int,
-    measure: Callable[[Make], Load],
-) -> Rounds:
-    """Measure each make in turn, `rounds` times after one that does not count; prints and returns the result."""
-    result = Rounds(title)
-    for number in range(rounds + 1):
-        # Every other round backwards: who comes second is no longer always the same.
-        for make in makes_ if number % 2 else reversed(makes_):
-            load = measure(make)
-            if number:
-                result.add(make.label, load)
-    for line in result.lines():
-        print(line, flush=True)
-    return result
 
 
 def need_wrk() -> None:

@@ -1,43 +1,40 @@
 """HTTP reads: requests per second, p99 and CPU per request.
 
-    scripts/bench http [CASE...] [--rounds 5] [--seconds 3] [--against REV]
+    scripts/bench http [CASE...] [--rounds 5] [--seconds 0.6] [--against REV]
 
-wrk -t1 -c32. kv, health, nodes, leader, recurse and stale ask for one thing again and again, which ours answers from
-memory while nothing has changed; many asks for 10,000 keys in turn, mixed is health with every tenth request a write of
-a key, and churn with every tenth a registration, so that no answer can be given twice for long. These ask the leader,
-which is a single server. follower and follower-stale ask another of three servers, client and client-stale an agent in
-client mode before a single one: of three it would choose one at random, and only the leader answers without asking on.
-CPU is then that of all who take part.
+wrk -t1 -c32. At a single server: kv, health, nodes, leader, recurse and stale ask for one thing again and again, many
+and many-stale for 10,000 keys in turn; mixed is health with every tenth request a write of a key, and churn with every
+tenth a registration, so that no answer can be given twice for long.
+
+With three servers and a client agent: follower and client ask for one key, follower-many and client-many for 10,000;
+each has a form that ends in -stale (client-stale asks for the health of a service). The client agent is made to ask the
+leader; in relayed-many a follower, which asks on. CPU is that of all agents. The exit code is 1 when a goal is missed.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
+import random
+from dataclasses import dataclass
 
-from scripts.benches.frame import Fleet, Make, Server, alternate, fleet, makes, need_wrk, parser, until, wrk
+from scripts.benches.frame import Load, Server, fleet, makes, need_wrk, parser, wrk
+from scripts.benches.rounds import WARM_S, Rounds, alternate, conclude
+from scripts.benches.ways import CLIENT, FOLLOWER, LEADER, RELAYED, Datacenter, datacenters
 
-CASES = {
-    "kv": "/v1/kv/foo",
-    "health": "/v1/health/service/web",
-    "nodes": "/v1/catalog/nodes",
-    "leader": "/v1/status/leader",
-    "recurse": "/v1/kv/tree/?recurse",
-    "stale": "/v1/kv/foo?stale",
-}
-ELSEWHERE = {
-    "follower": ("follower", "/v1/kv/foo"),
-    "follower-stale": ("follower", "/v1/kv/foo?stale"),
-    "client": ("client", "/v1/kv/foo"),
-    "client-stale": ("client", "/v1/health/service/web?stale"),
-}
-"""Name of a case -> whom it asks, and for what."""
 MANY = 10_000
+MANY_WARM_S = 1.0
+SERVICES = 3
+TREE = 50
 SCRIPTS = {
     "many": f"""
-local count = 0
+local count, before, after = first
+function init()
+  before, after = wrk.format("GET"):match("(.*)KEY(.*)")
+end
 function request()
   count = (count + 7919) % {MANY}
-  return wrk.format("GET", "/v1/kv/many/" .. count)
+  return before .. count .. after
 end
 """,
     "mixed": """
@@ -60,23 +57,47 @@ function request()
 end
 """,
 }
-PER_TXN = 64
-SERVICES = 3
-TREE = 50
-SPREAD_S = 10.0
+
+
+@dataclass(frozen=True)
+class Case:
+    """What is asked where. `goal` is the least rate, as a multiple of Consul's."""
+
+    way: str
+    path: str
+    goal: float = 1.0
+    script: str = ""
+
+
+KEY, KEYS, HEALTH = "/v1/kv/foo", "/v1/kv/many/KEY", "/v1/health/service/web"
+CASES = {
+    "kv": Case(LEADER, KEY),
+    "health": Case(LEADER, HEALTH),
+    "nodes": Case(LEADER, "/v1/catalog/nodes"),
+    "leader": Case(LEADER, "/v1/status/leader"),
+    "recurse": Case(LEADER, "/v1/kv/tree/?recurse"),
+    "stale": Case(LEADER, f"{KEY}?stale"),
+    "many": Case(LEADER, KEYS, 2, "many"),
+    "many-stale": Case(LEADER, f"{KEYS}?stale", 2, "many"),
+    "mixed": Case(LEADER, "/", script="mixed"),
+    "churn": Case(LEADER, "/", script="churn"),
+    "follower": Case(FOLLOWER, KEY, 2),
+    "follower-stale": Case(FOLLOWER, f"{KEY}?stale", 2),
+    "follower-many": Case(FOLLOWER, KEYS, 2, "many"),
+    "follower-many-stale": Case(FOLLOWER, f"{KEYS}?stale", 2, "many"),
+    "client": Case(CLIENT, KEY, 2),
+    "client-stale": Case(CLIENT, f"{HEALTH}?stale", 2),
+    "client-many": Case(CLIENT, KEYS, 2, "many"),
+    "client-many-stale": Case(CLIENT, f"{KEYS}?stale", 2, "many"),
+    "relayed-many": Case(RELAYED, KEYS, 2, "many"),
+}
 
 
 def fill(server: Server) -> None:
     """What the cases read."""
-    put(server, "/v1/kv/foo", b"x" * 64)
-    for number in range(TREE):
-        put(server, f"/v1/kv/tree/{number:03}", b"value %d" % number)
-    for begin in range(0, MANY, PER_TXN):
-        operations = [
-            {"KV": {"Verb": "set", "Key": f"many/{number}", "Value": "dmFsdWU="}}
-            for number in range(begin, min(begin + PER_TXN, MANY))
-        ]
-        put(server, "/v1/txn", json.dumps(operations).encode())
+    server.put(KEY, b"x" * 64)
+    keys = [*(f"tree/{number:03}" for number in range(TREE)), *(f"many/{number}" for number in range(MANY))]
+    server.transact([{"KV": {"Verb": "set", "Key": key, "Value": "dmFsdWU="}} for key in keys])
     for number in range(SERVICES):
         row = {
             "Node": f"node{number}",
@@ -85,71 +106,35 @@ def fill(server: Server) -> None:
             "Checks": [{"Node": f"node{number}", "CheckID": "web", "Name": "up", "Status": "passing",
                         "ServiceID": f"web{number}"}],
         }  # fmt: skip
-        put(server, "/v1/catalog/register", json.dumps(row).encode())
+        server.put("/v1/catalog/register", json.dumps(row).encode())
 
 
-def put(server: Server, path: str, body: bytes) -> None:
-    """A PUT that must succeed."""
-    status, answer = server.request("PUT", path, body)
-    assert status == 200, (path, status, answer)
+def compare(name: str, clusters: dict[str, Datacenter], options: argparse.Namespace) -> Rounds:
+    """The rounds of one case."""
+    case = CASES[name]
+
+    def measure(label: str, seconds: float) -> Load:
+        # A short round does not reach all keys, and must not be given the same ones each time.
+        script = f"local first = {random.randrange(MANY)}\n{SCRIPTS.get(case.script, '')}"
+        return clusters[label].measure(case.way, lambda asked: wrk(asked, case.path, seconds, script=script))
+
+    warm_s = MANY_WARM_S if case.script == "many" else WARM_S
+    return alternate(f"http {name}", list(clusters), options, measure, goal=case.goal, warm_s=warm_s)
 
 
 def main(arguments: list[str]) -> int:
     """Run the cases."""
-    options = parser(__doc__, rounds=5, seconds=3)
+    options = parser(__doc__, rounds=5, seconds=0.6)
     options.add_argument("cases", nargs="*", metavar="CASE")
     chosen = options.parse_args(arguments)
-    known = [*CASES, *SCRIPTS, *ELSEWHERE]
-    if unknown := [case for case in chosen.cases if case not in known]:
-        options.error(f"no case {', '.join(unknown)}; there are {', '.join(known)}")
+    if unknown := [case for case in chosen.cases if case not in CASES]:
+        options.error(f"no case {', '.join(unknown)}; there are {', '.join(CASES)}")
     need_wrk()
-    cases = chosen.cases or known
-    with makes(chosen) as found, fleet(chosen) as agents:
-        if here := [case for case in cases if case not in ELSEWHERE]:
-            alone = {make.label: agents.cluster(make) for make in found}
-            for cluster in alone.values():
-                fill(cluster[0])
-            for case in here:
-
-                def measure(make: Make, path: str = CASES.get(case, "/"), script: str = SCRIPTS.get(case, "")):
-                    return wrk(alone[make.label], path, chosen.seconds, script=script)
-
-                alternate(f"http {case}", found, chosen.rounds, measure)
-            for cluster in alone.values():
-                agents.stop(cluster[0])
-        for whom, start in (("follower", of_three), ("client", before_one)):
-            if not (there := [case for case in cases if case in ELSEWHERE and ELSEWHERE[case][0] == whom]):
-                continue
-            asked = {make.label: start(agents, make) for make in found}
-            for case in there:
-
-                def ask(make: Make, path: str = ELSEWHERE[case][1], asked: dict[str, list[Server]] = asked):
-                    return wrk(asked[make.label], path, chosen.seconds)
-
-                alternate(f"http {case}", found, chosen.rounds, ask)
-            for servers in asked.values():
-                for each in servers:
-                    agents.stop(each)
-    return 0
-
-
-def of_three(agents: Fleet, make: Make) -> list[Server]:
-    """Three servers, one that does not lead first."""
-    leader, *followers = agents.cluster(make, 3)
-    return filled(leader, [*followers, leader])
-
-
-def before_one(agents: Fleet, make: Make) -> list[Server]:
-    """A client agent and its server."""
-    (server,) = agents.cluster(make)
-    return filled(server, [agents.client(make, [server]), server])
-
-
-def filled(leader: Server, asked: list[Server]) -> list[Server]:
-    """All of `asked`, once they know what is read."""
-    fill(leader)
-    for each in asked:
-        until(
-            lambda at=each: at.request("GET", "/v1/kv/foo?stale")[0] == 200, SPREAD_S, f"{each.log_path.name}: no key"
-        )
-    return asked
+    results = []
+    with makes(chosen) as found:
+        for alone in (True, False):
+            if names := [name for name in chosen.cases or CASES if (CASES[name].way == LEADER) == alone]:
+                with fleet(chosen) as agents:
+                    clusters = datacenters(agents, found, 1 if alone else 3, client=not alone, fill=fill)
+                    results += [compare(name, clusters, chosen) for name in names]
+    return conclude(results)

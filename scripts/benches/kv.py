@@ -1,6 +1,6 @@
 """Writes: PUTs of 64-byte values by 32 concurrent writers, on a single server and on three.
 
-    scripts/bench kv [--servers 1 3] [--rounds 5] [--seconds 4] [--against REV]
+    scripts/bench kv [--servers 1 3] [--rounds 5] [--seconds 1] [--against REV]
 
 wrk -t1 -c32, each request another of 10,000 keys, all to the leader; data directories on disk. CPU is that of all
 servers of a cluster.
@@ -8,7 +8,9 @@ servers of a cluster.
 
 from __future__ import annotations
 
-from scripts.benches.frame import Make, alternate, fleet, makes, need_wrk, parser, wrk
+from scripts.benches.frame import Load, fleet, makes, need_wrk, parser, wrk
+from scripts.benches.rounds import alternate, conclude
+from scripts.benches.ways import LEADER, datacenters
 
 KEYS = 10_000
 VALUE_BYTES = 64
@@ -24,17 +26,19 @@ end
 
 def main(arguments: list[str]) -> int:
     """Run both clusters."""
-    options = parser(__doc__, rounds=5, seconds=4)
+    options = parser(__doc__, rounds=5, seconds=1)
     options.add_argument("--servers", type=int, nargs="*", default=[1, 3])
     chosen = options.parse_args(arguments)
     need_wrk()
+    results = []
     with makes(chosen) as found:
         for count in chosen.servers:
             with fleet(chosen) as agents:
-                clusters = {make.label: agents.cluster(make, count) for make in found}
+                clusters = datacenters(agents, found, count)
 
-                def measure(make: Make, clusters=clusters):
-                    return wrk(clusters[make.label], "/", chosen.seconds, script=SCRIPT)
+                def measure(label: str, seconds: float, clusters=clusters) -> Load:
+                    return clusters[label].measure(LEADER, lambda asked: wrk(asked, "/", seconds, script=SCRIPT))
 
-                alternate(f"kv put, {count} server{'s' if count > 1 else ''}", found, chosen.rounds, measure)
-    return 0
+                title = f"kv put, {count} server{'s' if count > 1 else ''}"
+                results.append(alternate(title, list(clusters), chosen, measure))
+    return conclude(results)

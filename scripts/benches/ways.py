@@ -1,0 +1,118 @@
+"""The way of a read: made the same for all makes before each measurement, and looked at again after it.
+
+A client agent asks a server of its own choice, and a follower that asks on costs a third more. Which one it asks is
+read from the kernel's byte counts of its connections, so every make is judged alike and none has to tell.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from scripts.benches.frame import START_TIMEOUT_S, Fleet, Load, Make, Server, leader_of, side_by_side, until
+from testbed.processes import SERVER_PORT
+from testbed.waiting import wait_for
+
+LEADER, FOLLOWER, CLIENT, RELAYED = "leader", "follower", "client > leader", "client > follower"
+STEER_TRIES = 12
+STRAY_SHARE = 0.05
+"""A server that got less of a client's bytes was only pinged, or told a coordinate."""
+FILLED = "/v1/kv/bench-filled"
+SENT = re.compile(rf"([\d.]+):{SERVER_PORT}\s.*\bpid=(\d+),.*\bbytes_acked:(\d+)")
+
+
+def sent_by(agent: Server) -> Counter[str]:
+    """Bytes that an agent has sent to the server port of each address, on connections that are open."""
+    command = ["ss", "-HOtinp", "state", "established", "dport", "=", f":{SERVER_PORT}"]
+    sent: Counter[str] = Counter()
+    for address, pid, count in SENT.findall(subprocess.check_output(command, text=True)):
+        if int(pid) == agent.pid:
+            sent[address] += int(count)
+    return sent
+
+
+@dataclass
+class Datacenter:
+    """The agents of one make."""
+
+    servers: list[Server]
+    client: Server | None = None
+
+    @property
+    def agents(self) -> list[Server]:
+        """All of them."""
+        return [*self.servers, *([self.client] if self.client else [])]
+
+    def leader(self) -> Server:
+        """Who leads now; waits for an election to end."""
+        by_address = {f"{server.address}:{SERVER_PORT}": server for server in self.servers}
+        return wait_for(lambda: by_address[leader_of(self.servers[0])], what="a leader", error=TimeoutError)
+
+    def entry(self, way: str) -> Server:
+        """The agent to ask, so that requests go this way."""
+        leader = self.leader()
+        if way in (LEADER, FOLLOWER):
+            return next(server for server in self.servers if (server is leader) == (way == LEADER))
+        assert self.client is not None
+        for _ in range(STEER_TRIES):
+            before = sent_by(self.client)
+            self.client.request("GET", "/v1/status/peers")
+            if roles([self.client, *self._asked(before)], leader, self.client) == way:
+                break
+            self.client.request("GET", f"{FILLED}?dc=none")  # after any error a client turns to its next server
+        return self.client
+
+    def _asked(self, before: Counter[str]) -> list[Server]:
+        """The servers that the client has asked since."""
+        assert self.client is not None
+        sent = sent_by(self.client) - before
+        return [server for server in self.servers if sent[server.address] > STRAY_SHARE * sent.total()]
+
+    def measure(self, way: str, generate: Callable[[list[Server]], Load]) -> Load:
+        """The load that `generate` puts on the first of the agents it is given, with the way that it took."""
+        leader, first = self.leader(), self.entry(way)
+        before = sent_by(first) if first is self.client else None
+        load = generate(sorted(self.agents, key=lambda agent: agent is not first))
+        passed = [first] if before is None else [first, *self._asked(before)]
+        last = self.leader()
+        taken = roles(passed, last, self.client)
+        text = f"{taken} ({' > '.join(agent.name for agent in passed)}); {last.name} leads at the end"
+        if last is not leader:
+            text += f", {leader.name} did at the start"
+        return replace(load, way=text, astray=taken != way or last is not leader)
+
+
+def roles(agents: Sequence[Server], leader: Server, client: Server | None) -> str:
+    """The way through these agents."""
+    return " > ".join("client" if agent is client else LEADER if agent is leader else FOLLOWER for agent in agents)
+
+
+def datacenters(
+    agents: Fleet,
+    found: Sequence[Make],
+    servers: int,
+    *,
+    client: bool = False,
+    fill: Callable[[Server], None] = lambda leader: None,
+    extra: Sequence[str] = (),
+) -> dict[str, Datacenter]:
+    """One of each make by label, started side by side; all its servers have what `fill` wrote."""
+    if client and shutil.which("ss") is None:
+        sys.exit("bench: no `ss` on this machine (Debian package iproute2)")
+
+    def start(make: Make) -> Datacenter:
+        made = Datacenter(agents.cluster(make, servers, extra))
+        if client:
+            made.client = agents.client(make, made.servers, extra)
+        fill(made.leader())
+        made.leader().put(FILLED, b"yes")
+        for each in made.servers:
+            until(lambda at=each: at.tried("GET", f"{FILLED}?stale")[0] == 200, START_TIMEOUT_S, f"{each.name} lags")
+        return made
+
+    return side_by_side(found, start)
