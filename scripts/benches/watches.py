@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 import resource
+import sys
 import time
 
 from scripts.benches.frame import HTTP_PORT, Make, Server, fleet, makes, parser
@@ -37,6 +38,11 @@ class Watch(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         self.ask()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it is connected and has never been answered."""
+        return not (self._seen or self.woken_at or self.transport is None or self.transport.is_closing())
 
     def ask(self) -> None:
         """Wait for what is newer than what was seen last."""
@@ -112,6 +118,15 @@ async def wakes(server: Server, names: list[str], made: list[Watch], writes: int
     return sorted(delays) or [float("inf")], others
 
 
+def allow_connections(count: int) -> None:
+    """Let this process and its agents open so many, or end the program."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = count + 2000
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        sys.exit(f"bench: needs {needed} open files, the limit is {hard}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+
+
 def main(arguments: list[str]) -> int:
     """Measure each make."""
     options = parser(__doc__, rounds=1, seconds=0)
@@ -119,12 +134,7 @@ def main(arguments: list[str]) -> int:
     options.add_argument("--keys", type=int, default=100)
     options.add_argument("--writes", type=int, default=50)
     chosen = options.parse_args(arguments)
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = chosen.watches + 2000
-    if hard != resource.RLIM_INFINITY and hard < needed:
-        print(f"needs {needed} open files, the limit is {hard}")
-        return 1
-    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+    allow_connections(chosen.watches)
     with makes(chosen) as found, fleet(chosen) as agents:
 
         def measure(make: Make) -> list[tuple[str, float]]:
