@@ -83,7 +83,7 @@ def alternate(
 ) -> Rounds:
     """`measure(label, seconds)` for each in turn, after a round that does not count; prints and returns the result."""
     result = Rounds(title, goal, {label: [] for label in labels})
-    for label in labels:
+    for label in labels if warm_s else ():
         measure(label, min(warm_s, 2 * options.seconds))
     for number in range(options.rounds):
         # Every other round backwards: who comes second is not always the same.
