@@ -111,19 +111,16 @@ def instances(
     rows = store.tables.services.lookup("connect" if connect else "name", fold(name))
     floor = 0
     if connect:
+        watch.lookup(SERVICES, "connect", fold(name))
         floor, gateways = behind_gateways(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
     if not rows:
-        if connect:
-            watch.table(SERVICES)
         watch.row(INDEX, _key(f"service.{name}"))
         own = _service_indexes(store.tables.services.lookup("name", fold(name)))
         return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []
     indexes = _service_indexes(rows)
     for entry in indexes:
         watch.row(INDEX, _key(entry))
-    if connect:
-        watch.table(SERVICES)
     return max(floor, store.index(*indexes)), rows
 
 
@@ -137,13 +134,14 @@ def behind_gateways(store: Store, watch: WatchSet, name: str, kind: str) -> tupl
 
     The index is the highest of the mappings and of the gateways' own; it does not fall when a gateway goes.
     """
-    watch.table(GATEWAY_SERVICES)
+    watch.lookup(GATEWAY_SERVICES, "service", fold(name))
     index, found = 0, []
     for mapping in store.tables.gateway_services.lookup("service", fold(name)):
         if mapping.gateway_kind != kind:
             continue
         gateway = mapping.gateway.name
         rows = store.tables.services.lookup("name", fold(gateway))
+        watch.lookup(SERVICES, "name", fold(gateway))
         watch.row(INDEX, _key(f"service.{gateway}"))
         own = store.index(f"service.{gateway}") if rows else store.index(EXTINCTION)
         index = max(index, mapping.modify_index, own)

@@ -7,7 +7,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, behind_gateways, instances, matches_meta
-from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, service_key
+from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node
@@ -26,15 +26,18 @@ def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[HealthC
 
 def of_service(store: Store, watch: WatchSet, name: str, filters: Filters = None) -> tuple[int, list[HealthCheck]]:
     """Checks of all instances of a service (not those of their nodes)."""
-    watch.table(CHECKS)
+    watch.lookup(CHECKS, "service", fold(name))
     return store.index(CHECKS), _on_nodes(store, watch, store.tables.checks.lookup("service", fold(name)), filters)
 
 
 def in_state(store: Store, watch: WatchSet, state: str, filters: Filters = None) -> tuple[int, list[HealthCheck]]:
     """Checks with a status, or `any`."""
-    watch.table(CHECKS)
-    table = store.tables.checks
-    rows = table.scan() if state == ANY else table.lookup("status", state.encode("utf-8", "surrogateescape"))
+    if state == ANY:
+        watch.table(CHECKS)
+        rows = store.tables.checks.scan()
+    else:
+        watch.lookup(CHECKS, "status", raw(state))
+        rows = store.tables.checks.lookup("status", raw(state))
     return store.index(CHECKS), _on_nodes(store, watch, rows, filters)
 
 

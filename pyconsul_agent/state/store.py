@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.state.table import Table, fold, join
-from pyconsul_agent.state.watch import Changes, Touch, WatchRegistry
+from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.config_kinds import ConfigEntry, related_services
@@ -409,9 +409,19 @@ class Txn:
             self.store.lock_delays.note(key, self.now + delay_s, self.now)
         self.store._closed()
         self.store._count(self._touched)
+        if self.store.watchers:
+            self._touch_indexes()
         changes = Changes(self.index, self._touched)
         self.store.watchers.notify(changes)
         return changes
+
+    def _touch_indexes(self) -> None:
+        """Where the changed rows were in the watched secondary indexes, and where they are now."""
+        for table, key, old in self._undo:
+            for index in WATCHED_INDEXES.get(table.name, ()):
+                for row in (old, table.get(key)):
+                    if row is not None:
+                        self._touched.update((f"{table.name}.{index}", at) for at in table.keys_of(index, row))
 
     def abort(self) -> None:
         """Undo everything; nobody is woken."""

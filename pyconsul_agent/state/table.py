@@ -75,6 +75,10 @@ class Table(Generic[RowT]):
         """Every key of a secondary index, sorted."""
         return iter(sorted(self._indexes[index]))
 
+    def keys_of(self, index: str, row: RowT) -> Iterable[bytes]:
+        """Under which keys of a secondary index a row belongs."""
+        return self._functions[index](row)
+
     def put(self, key: bytes, row: RowT) -> RowT | None:
         """Insert or replace; returns the row that was there."""
         old = self.rows.get(key)

@@ -1,7 +1,8 @@
 """Who waits for what: the keys a read looked at, the keys a commit touched, and where the two meet.
 
-A watch names a row (present or absent), a key prefix or a whole table. The index table is a table like the others, so
-"the index of service web" is a row. For prefixes the registry tries each *distinct length in use*, not each watcher.
+A watch names a row (present or absent), a key prefix, a key of a secondary index or a whole table. The index table is a
+table like the others, so "the index of service web" is a row. For prefixes the registry tries each *distinct length in
+use*, not each watcher.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ WATCHERS_MAX = 65_536
 Touch = tuple[str, bytes]
 """(table name, key)"""
 
+WATCHED_INDEXES = {"services": ("name", "connect"), "checks": ("service", "status"), "gateway-services": ("service",)}
+"""Secondary indexes by table. A commit touches their keys too, as rows of `<table>.<index>`."""
+
 
 @dataclass(slots=True)
 class WatchSet:
@@ -32,6 +36,11 @@ class WatchSet:
             self.prefixes.add((table, b""))
         else:
             self.rows.add((table, key))
+
+    def lookup(self, table: str, index: str, key: bytes) -> None:
+        """The read depends on the rows that are, or come to be, under this key of a secondary index."""
+        assert index in WATCHED_INDEXES[table]
+        self.row(f"{table}.{index}", key)
 
     def prefix(self, table: str, prefix: bytes) -> None:
         """The read depends on every row with this key prefix."""
@@ -103,11 +112,14 @@ class WatchRegistry:
     def match(self, touched: Iterable[Touch]) -> list[int]:
         """Tokens whose watch meets `touched`, in order of registration."""
         found: set[int] = set()
+        prefixes: set[Touch] = set()
         for table, key in touched:
             found |= self._rows.get((table, key), _NONE)
             for length in self._lengths.get(table, ()):
                 if length <= len(key):
-                    found |= self._prefixes.get((table, key[:length]), _NONE)
+                    prefixes.add((table, key[:length]))
+        for prefix in prefixes:  # once, however many keys were touched under it
+            found |= self._prefixes.get(prefix, _NONE)
         return sorted(found)
 
     def notify(self, changes: Changes) -> None:
