@@ -1,6 +1,6 @@
 """What subscribers are told: per topic and service a view of the store, and the events that led to it.
 
-A feed recomputes its view when the store says that something it looked at has changed, and tells the differences as
+A feed updates its view when the store says that something it looked at has changed, and tells the differences as
 one event. What it has told lately is kept, for those who come back with an index and for slow readers; each reader
 has only a position in it, so that a reader who does not read costs nothing but its turn to begin again.
 """
@@ -17,8 +17,11 @@ from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.visible import sees_instance
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import acl, health
+from pyconsul_agent.state.changed_nodes import node_of
 from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.subscribe import Topic
 from pyconsul_agent.wire.subscribe import encode_deregistered, encode_event, encode_events, encode_registered
@@ -93,7 +96,12 @@ class Feed:
         self._name = name
         self._connect = topic is Topic.SERVICE_HEALTH_CONNECT
         self._share = share
-        self._rows: dict[bytes, _Row] = {}
+        self._rows: dict[bytes, dict[bytes, _Row]] = {}
+        """By node, then by key in the services table."""
+        self._sole_name: str | None = None
+        """The name of all instances, as they spell it; None when there are several or none, or gateways."""
+        self._looked_at = 0
+        """The position in the store's changed nodes that the view has reached."""
         self._told: deque[Told] = deque()
         self._bytes = 0
         self._base = 0
@@ -129,7 +137,8 @@ class Feed:
             # The index of what is not there goes on with that of the catalog, which nobody watches for it.
             index, _ = health.service_nodes(self._store, WatchSet(), self._name, connect=self._connect)
             self.index = max(1, index)
-        return self.index, [encode_event(self.index, row.part) for _, row in sorted(self._rows.items())]
+        rows = sorted(item for on_node in self._rows.values() for item in on_node.items())
+        return self.index, [encode_event(self.index, row.part) for _, row in rows]
 
     def since(self, position: int) -> list[bytes]:
         """What was told from a position on. Raises Interrupted."""
@@ -165,11 +174,9 @@ class Feed:
         if self._store.generation != self._generation:
             self.close()
             return
-        assert self._token is not None
-        self._store.watchers.unregister(self._token)
-        self._token = None
         try:
-            parts = self._look()
+            if (parts := self._look_at_changes()) is None:
+                parts = self._look()
         except TooManyFeeds:
             self.close()
             return
@@ -178,28 +185,50 @@ class Feed:
 
     def _look(self) -> list[bytes]:
         """Bring the view up to date; the differences as parts of an event."""
+        if self._token is not None:
+            self._store.watchers.unregister(self._token)
         watch = WatchSet()
         index, found = health.service_nodes(self._store, watch, self._name, connect=self._connect)
         self._token = self._store.watchers.register(watch, self._changed)
         if self._token is None:
             raise TooManyFeeds("too many watchers")
+        names = _names(found)
+        self._sole_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
+        return self._replace(sorted(self._rows), found, index)
+
+    def _look_at_changes(self) -> list[bytes] | None:
+        """As `_look`, but reads only the nodes that changed. None unless the same things remain to be watched.
+
+        They do while all instances have one name and one of them stays: hence fewer changes than nodes.
+        """
+        nodes = self._store.changed_nodes.since(self._looked_at, at_most=len(self._rows) - 1)
+        if nodes is None or self._sole_name is None or self._has_gateways():
+            return None
+        found = health.service_on_nodes(self._store, self._name, nodes, connect=self._connect)
+        if _names(found) - {self._sole_name}:
+            return None
+        return self._replace(nodes, found, self._store.index(f"service.{self._sole_name}"))
+
+    def _has_gateways(self) -> bool:
+        mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._connect else ()
+        return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
+
+    def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> list[bytes]:
+        """Put `found` in the place of what the view has on `nodes`; the differences."""
         if self.rights is not MANAGE:
             found = [instance for instance in found if self._shows(instance)]
-        rows: dict[bytes, _Row] = {}
+        old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
         parts = []
         for instance in found:
             assert instance.node is not None and instance.service is not None
             key = service_key(instance.node.node, instance.service.id)
-            old = self._rows.get(key)
-            if old is not None and old.instance == instance:
-                rows[key] = old
-            else:
-                rows[key] = _Row(instance, encode_registered(instance))
-                parts.append(rows[key].part)
-        parts += [encode_deregistered(row.instance) for key, row in self._rows.items() if key not in rows]
-        self._rows = rows
-        self.index = max(1, index)
-        return parts
+            row = old.pop(key, None)
+            if row is None or row.instance != instance:
+                row = _Row(instance, encode_registered(instance))
+                parts.append(row.part)
+            self._rows.setdefault(node_of(key), {})[key] = row
+        self.index, self._looked_at = max(1, index), self._store.changed_nodes.position
+        return parts + [encode_deregistered(row.instance) for row in old.values()]
 
     def _shows(self, instance: CheckServiceNode) -> bool:
         """Who asks for proxies of a service must be allowed to know that one too."""
@@ -215,6 +244,10 @@ class Feed:
             self._base = oldest.index
         for reader in self.readers:
             reader.changed.set()
+
+
+def _names(instances: list[CheckServiceNode]) -> set[str]:
+    return {instance.service.service for instance in instances if instance.service is not None}
 
 
 class Feeds:

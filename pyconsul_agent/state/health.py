@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, behind_gateways, instances, matches_meta
 from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw, service_key
-from pyconsul_agent.state.table import fold
+from pyconsul_agent.state.table import SEPARATOR, fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY
@@ -54,6 +54,12 @@ def service_nodes(
     """Instances of a service, each with its node, the node's checks and its own."""
     index, rows = instances(store, watch, name, connect=connect, missing=(NODES, SERVICES, CHECKS))
     return index, [with_checks(store, row) for row in rows]
+
+
+def service_on_nodes(store: Store, name: str, nodes: Iterable[bytes], *, connect: bool) -> list[CheckServiceNode]:
+    """What `service_nodes` finds on the nodes with these keys, without gateways."""
+    lookup, index = store.tables.services.lookup_under, "connect" if connect else "name"
+    return [with_checks(store, row) for node in nodes for row in lookup(index, fold(name), node + SEPARATOR)]
 
 
 def ingress_nodes(store: Store, watch: WatchSet, name: str) -> tuple[int, list[CheckServiceNode]]:

@@ -7,10 +7,10 @@ raft.md#state-store-rules` tells them. Nothing here knows a clock: times come in
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.table import Table, fold, join
 from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
 from pyconsul_agent.structs.base import Duration, seconds
@@ -292,6 +292,7 @@ class Store:
     def __init__(self) -> None:
         self.tables = Tables()
         self.watchers = WatchRegistry()
+        self.changed_nodes = ChangedNodes()
         self.lock_delays = LockDelays()
         self.generation = 0
         """Counts restores."""
@@ -305,7 +306,7 @@ class Store:
         """
         return self._versions[part]
 
-    def _count(self, touched: Iterable[Touch]) -> None:
+    def _count(self, touched: set[Touch]) -> None:
         kv = catalog = False
         for table, key in touched:
             if table in _KV_TOUCHES or (table == INDEX_TABLE and key in _KV_INDEXES):
@@ -313,6 +314,8 @@ class Store:
             else:
                 catalog = True
                 kv = kv or table not in _NOT_OF_KV
+        if catalog:
+            self.changed_nodes.note(touched)
         self._versions[KV] += kv
         self._versions[CATALOG] += catalog
 

@@ -66,6 +66,12 @@ class Table(Generic[RowT]):
         """Rows found under `key` in the secondary `index`, in primary key order."""
         return [self.rows[primary] for primary in self._indexes[index].get(key, ())]
 
+    def lookup_under(self, index: str, key: bytes, prefix: bytes) -> list[RowT]:
+        """Those of `lookup` whose primary keys have `prefix`."""
+        if (found := self._indexes[index].get(key)) is None:
+            return []
+        return [self.rows[primary] for primary in found.irange(prefix, prefix_end(prefix), inclusive=(True, False))]
+
     def first(self, index: str, key: bytes) -> RowT | None:
         """The first of `lookup`."""
         found = self._indexes[index].get(key)

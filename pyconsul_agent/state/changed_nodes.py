@@ -1,0 +1,38 @@
+"""Which nodes the latest commits changed, so that a view of the catalog need not be read whole again."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import islice
+
+from pyconsul_agent.state.table import SEPARATOR
+from pyconsul_agent.state.watch import Touch
+
+CHANGES_MAX = 4096
+_KEYED_BY_NODE = frozenset({"nodes", "services", "checks"})
+
+
+def node_of(key: bytes) -> bytes:
+    """The node's part of the key of a node, service or check."""
+    return key.partition(SEPARATOR)[0]
+
+
+class ChangedNodes:
+    """A node changes with its services and checks too. Local to this server; a restore is not noted."""
+
+    def __init__(self) -> None:
+        self.position = 0
+        """How many changes were noted in all."""
+        self._latest: deque[bytes] = deque(maxlen=CHANGES_MAX)
+
+    def note(self, touched: Iterable[Touch]) -> None:
+        """A commit."""
+        nodes = {node_of(key) for table, key in touched if table in _KEYED_BY_NODE}
+        self._latest.extendleft(nodes)
+        self.position += len(nodes)
+
+    def since(self, position: int, at_most: int) -> list[bytes] | None:
+        """The nodes changed since, sorted; None after more than `at_most` changes, or more than are kept."""
+        count = self.position - position
+        return sorted(set(islice(self._latest, count))) if count <= min(at_most, CHANGES_MAX) else None

@@ -1,0 +1,95 @@
+"""Watches and feeds that look at a part of the catalog miss nothing that reading it whole would show."""
+
+import random
+from functools import partial
+
+import pytest
+
+from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.server.feeds import Feed, Reader
+from pyconsul_agent.state import catalog, health, registration
+from pyconsul_agent.state.changed_nodes import CHANGES_MAX, ChangedNodes
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, GatewayService, NodeService, ServiceName
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.requests import RegisterRequest
+from pyconsul_agent.structs.subscribe import Topic
+
+STEPS = 400
+MAPPING = GatewayService(
+    gateway=ServiceName(name="gate"), service=ServiceName(name="web"), gateway_kind="terminating-gateway"
+)
+
+
+def change(store, index, draw):
+    """Instances come, go and are renamed, checks move between them, a gateway comes and goes."""
+    node, instance, check = f"n{draw.randrange(8)}", draw.choice("ab"), draw.choice("xy")
+    (name,) = draw.choices(["web", "db", "Web", "gate"], [40, 8, 1, 4])
+    service = NodeService(id=instance, service=name, port=draw.randrange(2))
+    if draw.random() < 0.5:
+        proxy = ConnectProxyConfig(destination_service_name=name)
+        service = NodeService(kind="connect-proxy", id=instance, service=f"{name}-proxy", proxy=proxy)
+    status = draw.choice(["passing", "critical"])
+    row = HealthCheck(node=node, check_id=check, status=status, service_id=draw.choice([instance, ""]))
+    with store.begin(index) as txn:
+        if index % 100 == 80:
+            txn.put(txn.tables.gateway_services, b"gate\0web", MAPPING)
+        elif index % 100 == 99:
+            txn.delete(txn.tables.gateway_services, b"gate\0web")
+        elif draw.random() < 0.2:
+            registration.deregister(txn, node, draw.choice([instance, ""]), draw.choice([check, ""]))
+        else:
+            address = f"192.0.2.{draw.randrange(2)}"
+            registration.register(txn, RegisterRequest(node=node, address=address, service=service, check=row))
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        partial(catalog.instances, name="web", connect=True),
+        partial(health.of_service, name="web"),
+        partial(health.in_state, state="critical"),
+    ],
+)
+def test_a_watch_of_a_secondary_index_wakes_whenever_its_rows_change(read):
+    store, draw, woken = Store(), random.Random(1), []
+    for index in range(1, STEPS):
+        _, before = read(store, watch := WatchSet())
+        token = store.watchers.register(watch, partial(woken.append, index))
+        change(store, index, draw)
+        store.watchers.unregister(token)
+        assert index in woken or read(store, WatchSet())[1] == before
+    assert STEPS * 0.2 < len(woken) < STEPS * 0.8
+
+
+class WholeFeed(Feed):
+    def _look_at_changes(self):
+        return None
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("topic", [Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT])
+async def test_a_feed_tells_the_same_as_one_that_reads_all_instances_each_time(topic, seed):
+    store, draw = Store(), random.Random(seed)
+    feed, whole = (kind(store, topic, "web", MANAGE, lambda: 1 << 20) for kind in (Feed, WholeFeed))
+    reader, whole_reader = Reader(feed), Reader(whole)
+    for index in range(1, STEPS):
+        change(store, index, draw)
+        if draw.random() < 0.7:
+            feed.refresh()
+            whole.refresh()
+            assert reader.take() == whole_reader.take()
+            assert feed.snapshot() == whole.snapshot()
+    assert feed.end > STEPS / 4
+    feed.close()
+    whole.close()
+    assert not store.watchers
+
+
+def test_changed_nodes_are_unknown_beyond_what_is_kept():
+    changed = ChangedNodes()
+    changed.note(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
+    changed.note([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
+    assert changed.since(CHANGES_MAX, at_most=1) == [b"a"]
+    assert changed.since(0, at_most=2 * CHANGES_MAX) is None
