@@ -94,6 +94,7 @@ STEPS = (
     Step("mutants", short="scripts/mutants --draw 5", long="scripts/mutants", lane=3),
     Step("gossip_fuzz", short="scripts/fuzz gossip --count 100000", long="scripts/fuzz gossip --count 5000000", lane=3),
     Step("dns_fuzz", short="scripts/fuzz_dns --seconds 10 --seed 7", long="scripts/fuzz_dns", lane=3),
+    Step("scale", long="scripts/scale"),
     Step("pools", long="scripts/pool all"),
 )
 """In the order in which they run."""

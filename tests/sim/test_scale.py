@@ -1,0 +1,19 @@
+"""The small form of scripts/scale."""
+
+import pytest
+
+from scripts.scaling.fanout import SEEN_WITHIN_S, fan_out
+from scripts.scaling.growth import CAUSES, growths
+
+
+@pytest.mark.parametrize("cause", CAUSES)
+def test_an_operation_costs_no_more_at_ten_times_the_size(cause):
+    # So few allocations drown in what other tests have left in the interpreter.
+    costs = [each for each in growths(cause, 30) if "allocations" not in each.what]
+    assert costs
+    assert [each for each in costs if not each.holds] == []
+
+
+@pytest.mark.parametrize("streaming", [True, False])
+def test_fifty_agents_see_a_change_of_a_service_within_a_second(streaming):
+    assert 0 < fan_out(50, streaming=streaming).virtual_s <= SEEN_WITHIN_S
