@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from pyconsul_agent.version import VERSION as __version__
 
 if TYPE_CHECKING:
+    from pyconsul_agent.api.connect.service import ServiceTLS
     from pyconsul_agent.api.consul import Consul
     from pyconsul_agent.api.instances import Instance
     from pyconsul_agent.api.kv import Entry
@@ -35,6 +36,7 @@ __all__ = [
     "LockLost",
     "NoAnswer",
     "Registration",
+    "ServiceTLS",
     "WebService",
     "__version__",
 ]
@@ -50,6 +52,7 @@ _HOMES = {
     "LockLost": "api.locks",
     "NoAnswer": "api.transport",
     "Registration": "api.registration",
+    "ServiceTLS": "api.connect.service",
     "WebService": "api.web_service",
 }
 """Imported when first used: the command line and whoever only asks for the version start without them."""

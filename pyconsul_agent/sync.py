@@ -10,10 +10,11 @@ It may also be used below a running event loop, which it blocks meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, closing, contextmanager
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from pyconsul_agent.api import kv, services
 from pyconsul_agent.api.services import LASTING, Status
@@ -21,9 +22,12 @@ from pyconsul_agent.embed import agent, cluster
 from pyconsul_agent.embed.arguments import Duration
 from pyconsul_agent.embed.described import Address
 from pyconsul_agent.embed.trace import RecordedRequest
-from pyconsul_agent.env.loop_thread import at_once
+from pyconsul_agent.env.loop_thread import LoopThread, at_once
 
-__all__ = ["KV", "Agent", "Cluster", "Service"]
+if TYPE_CHECKING:
+    from pyconsul_agent.api.connect import service as connect
+
+__all__ = ["KV", "Agent", "Cluster", "Service", "ServiceTLS", "tls"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -221,3 +225,37 @@ class Cluster(_Of[cluster.Cluster]):
 
     def _same(self, twin: agent.Agent) -> Agent:
         return self.agents[self.awaited.agents.index(twin)]
+
+
+class ServiceTLS:
+    """See `pyconsul_agent.ServiceTLS`."""
+
+    def __init__(self, twin: connect.ServiceTLS, thread: LoopThread) -> None:
+        self._twin = twin
+        self._thread = thread
+        self.identity = twin.identity
+        self.server_context = twin.server_context
+        self.client_context = twin.client_context
+        self.peer = twin.peer
+
+    def inbound(self, host: str, port: int, *, alpn: Sequence[str] = ()) -> str:
+        """See `pyconsul_agent.ServiceTLS.inbound`."""
+        return self._thread.run(self._twin.inbound(host, port, alpn=alpn))
+
+    def outbound(self, service: str, *, datacenter: str = "", alpn: Sequence[str] = ()) -> str:
+        """See `pyconsul_agent.ServiceTLS.outbound`."""
+        return self._thread.run(self._twin.outbound(service, datacenter=datacenter, alpn=alpn))
+
+
+@contextmanager
+def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]:
+    """`Consul(url, token=token).tls(service)`, renewed from a thread: `with sync.tls("web") as tls`."""
+    from pyconsul_agent.api.consul import Consul
+
+    stack = AsyncExitStack()
+    with closing(LoopThread(f"TLS of {service}")) as thread:
+        try:
+            consul = thread.run(stack.enter_async_context(Consul(url, token=token)))
+            yield ServiceTLS(thread.run(stack.enter_async_context(consul.tls(service))), thread)
+        finally:
+            thread.run(stack.aclose())

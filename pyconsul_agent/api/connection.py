@@ -24,6 +24,8 @@ class Connection:
     server_name: str | None = None
     """What the certificate must be for, None for the URL's host."""
     unix_path: str = ""
+    authorization: str = field(default="", repr=False)
+    """The header of that name, for a reverse proxy before the agent."""
 
 
 def from_environment(

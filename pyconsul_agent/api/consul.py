@@ -6,12 +6,12 @@ import os
 import ssl
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import aiohttp
 from yarl import URL
 
-from pyconsul_agent.api.connection import from_environment
+from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.instances import Instance, instances
 from pyconsul_agent.api.kv import KV
 from pyconsul_agent.api.locks import Lock
@@ -20,6 +20,9 @@ from pyconsul_agent.api.resolver import ServiceResolver
 from pyconsul_agent.api.transport import Caller, NoAnswer, Reply, check_request, escaped, tag_list
 from pyconsul_agent.api.watching import changes
 from pyconsul_agent.errors import ConsulError
+
+if TYPE_CHECKING:
+    from pyconsul_agent.api.connect.service import ServiceTLS
 
 LEADER_KEY = "service/{}/leader"
 CONNECT_S = 5.0
@@ -33,7 +36,17 @@ class Consul:
 
     def __init__(self, url: str = "", *, token: str = "", tls: ssl.SSLContext | None = None) -> None:
         """Raises ConfigError."""
-        self._connection = from_environment(os.environ, url, token, tls)
+        self._use(from_environment(os.environ, url, token, tls))
+
+    @classmethod
+    def of(cls, connection: Connection) -> Self:
+        """A client that reads no environment variable."""
+        self = cls.__new__(cls)
+        self._use(connection)
+        return self
+
+    def _use(self, connection: Connection) -> None:
+        self._connection = connection
         self._session: aiohttp.ClientSession | None = None
         self._caller = Caller(self)
         self.kv = KV(self._caller)
@@ -47,6 +60,8 @@ class Consul:
         if self._session is not None:
             raise ConsulError("this Consul is open already")
         headers = {"X-Consul-Token": self._connection.token} if self._connection.token else {}
+        if self._connection.authorization:
+            headers["Authorization"] = self._connection.authorization
         path, tls = self._connection.unix_path, self._connection.tls
         connector = aiohttp.UnixConnector(path, limit=0) if path else aiohttp.TCPConnector(limit=0, ssl=tls or True)
         self._session = aiohttp.ClientSession(connector=connector, headers=headers, timeout=LIMITS)
@@ -94,15 +109,18 @@ class Consul:
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         ttl: float = 15.0,
+        connect: bool = False,
     ) -> Registration:
         """An entry of this program in the catalog, passing while it runs: `async with consul.registered(...)`.
 
         `ttl` is how many seconds after its last sign of life the program counts as failed. Without an `id` it is made
-        of name, address and port, so that instances with one agent do not replace one another.
+        of name, address and port, so that instances with one agent do not replace one another. `connect` says that
+        the port speaks mutual TLS (`tls`), so that proxies and other such programs find it.
         """
         definition = {
             "ID": id or "-".join(str(part) for part in (name, address, port) if part), "Name": name, "Port": port,
             "Address": address, "Tags": tag_list(tags), "Meta": dict(meta or {}),
+            **({"Connect": {"Native": True}} if connect else {}),
         }  # fmt: skip
         return Registration(self._caller, definition, ttl)
 
@@ -119,6 +137,12 @@ class Consul:
         A connection that was kept would go on to an instance that has become critical.
         """
         return aiohttp.TCPConnector(resolver=self.resolver(dns=dns), use_dns_cache=False, force_close=True)
+
+    def tls(self, service: str) -> ServiceTLS:
+        """Mutual TLS as this service, with certificates that renew themselves: `async with consul.tls("web")`."""
+        from pyconsul_agent.api.connect.service import ServiceTLS
+
+        return ServiceTLS(self._caller, service)
 
     # --- locks -----------------------------------------------------------------------------------------------------
 

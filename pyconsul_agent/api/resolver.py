@@ -21,7 +21,9 @@ NAME = re.compile(r"(?:(?P<tag>[^.]+)\.)?(?P<service>[^.]+)\.service(?:\.(?P<dc>
 class ServiceResolver(AbstractResolver):
     """`[tag.]name.service[.datacenter].consul` by Consul, every other name by the system."""
 
-    def __init__(self, caller: Caller, dns: tuple[str, int] | None = None) -> None:
+    def __init__(self, caller: Caller, dns: tuple[str, int] | None = None, *, connect: bool = False) -> None:
+        """With `connect` the ports that speak mutual TLS: those of proxies and native services."""
+        self._path = "/v1/health/connect" if connect else "/v1/health/service"
         self._dns = dns
         self._caller = caller
         self._others = ThreadedResolver()
@@ -67,7 +69,7 @@ class ServiceResolver(AbstractResolver):
         if asked is None:
             return None
         query: dict[str, str | int] = {name: asked[name] for name in ("tag", "dc") if asked[name]}
-        reply = await self._caller.get(f"/v1/health/service/{escaped(asked['service'])}", {"passing": "1", **query})
+        reply = await self._caller.get(f"{self._path}/{escaped(asked['service'])}", {"passing": "1", **query})
         return [(instance.address, instance.port) for instance in instances(reply)]
 
     async def close(self) -> None:

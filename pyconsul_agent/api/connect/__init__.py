@@ -1,0 +1,1 @@
+"""Mutual TLS between services: for applications (`Consul.tls`) and for the built-in proxy."""

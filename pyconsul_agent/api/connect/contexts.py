@@ -1,0 +1,205 @@
+"""`ssl` contexts that follow a service's credentials, and check the peer before a byte of the application passes.
+
+OpenSSL cannot forget a root. So the context that applications hold has no certificate and trusts nobody: it hands each
+connection to an inner one, which is replaced, with its sessions, when the leaf or the roots change.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, Self
+
+from pyconsul_agent.api.connect.credentials import Credentials, Leaf, PeerRefused, Roots
+from pyconsul_agent.api.resolver import NAME
+from pyconsul_agent.api.transport import LOG
+from pyconsul_agent.env.pem import load_pair
+from pyconsul_agent.env.tls import verify_as_go
+from pyconsul_agent.wire.spiffe import Identity
+
+Check = Callable[[ssl.SSLObject | ssl.SSLSocket], None]
+
+
+class _CheckedObject(ssl.SSLObject):
+    """OpenSSL also completes a handshake within a read or write, so those check too."""
+
+    check: Check | None
+    """None once the peer has passed."""
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        if self.check is not None:
+            self.check(self)
+            self.check = None
+
+    def read(self, len: int = 1024, buffer: Any = None) -> Any:
+        if self.check is not None:
+            self.do_handshake()
+        return ssl.SSLObject.read(self, len, buffer)
+
+    def write(self, data: Any) -> int:
+        if self.check is not None:
+            self.do_handshake()
+        return ssl.SSLObject.write(self, data)
+
+
+class _CheckedSocket(ssl.SSLSocket):
+    """The same for sockets."""
+
+    check: Check | None
+    outer: ServiceContext
+    do_handshake_on_connect: bool
+    suppress_ragged_eofs: bool
+
+    def do_handshake(self, block: bool = False) -> None:
+        super().do_handshake(block)
+        if self.check is not None:
+            self.check(self)
+            self.check = None
+
+    def read(self, len: int = 1024, buffer: Any = None) -> Any:
+        if self.check is not None:
+            self.do_handshake()
+        return super().read(len, buffer)
+
+    def write(self, data: Any) -> int:
+        if self.check is not None:
+            self.do_handshake()
+        return super().write(data)
+
+    def send(self, data: Any, flags: int = 0) -> int:
+        if self.check is not None:
+            self.do_handshake()
+        return super().send(data, flags)
+
+    def accept(self) -> tuple[ssl.SSLSocket, Any]:
+        """With the credentials of now, not those of when the listener was wrapped."""
+        accepted, address = socket.socket.accept(self)
+        return self.outer.wrap_socket(accepted, True, self.do_handshake_on_connect, self.suppress_ragged_eofs), address
+
+
+class _InnerContext(ssl.SSLContext):
+    sslobject_class = _CheckedObject
+    sslsocket_class = _CheckedSocket
+    made_of: tuple[Roots, Leaf, tuple[str, ...], ssl.TLSVersion]
+
+
+class ServiceContext(ssl.SSLContext):
+    """Of what can be set on a context, only ALPN and a higher `minimum_version` count: nothing weakens the checks."""
+
+    def __new__(cls, credentials: Credentials, *, server_side: bool, expected: Identity | None = None) -> Self:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, credentials: Credentials, *, server_side: bool, expected: Identity | None = None) -> None:
+        """A client without `expected` reads it from the host name of each connection."""
+        credentials.require_started()
+        self.verify_mode = ssl.CERT_REQUIRED
+        self._credentials = credentials
+        self._server_side = server_side
+        self._expected = expected
+        self._alpn: tuple[str, ...] = ()
+        self._inner: _InnerContext | None = None
+
+    def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
+        self._alpn = tuple(alpn_protocols)
+
+    def wrap_bio(
+        self,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        server_side: bool = False,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLObject:
+        return self.wrap_for(self._peer(server_side, server_hostname), incoming, outgoing)
+
+    def wrap_for(self, expected: Identity | None, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ssl.SSLObject:
+        """As `wrap_bio`: a client's end that expects this service, or with None a server's."""
+        inner = self._current()
+        wrapped = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
+        assert isinstance(wrapped, _CheckedObject)
+        wrapped.check = self._check(inner.made_of[0], expected)
+        return wrapped
+
+    def wrap_socket(
+        self,
+        sock: socket.socket,
+        server_side: bool = False,
+        do_handshake_on_connect: bool = True,
+        suppress_ragged_eofs: bool = True,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLSocket:
+        inner = self._current()
+        check = self._check(inner.made_of[0], self._peer(server_side, server_hostname))
+        wrapped = inner.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
+        assert isinstance(wrapped, _CheckedSocket)
+        wrapped.check, wrapped.outer, wrapped.do_handshake_on_connect = check, self, do_handshake_on_connect
+        if do_handshake_on_connect and _is_connected(wrapped):
+            try:
+                wrapped.do_handshake()
+            except BaseException:
+                wrapped.close()
+                raise
+        return wrapped
+
+    def _peer(self, server_side: bool, host: str | bytes | None) -> Identity | None:
+        if server_side != self._server_side:
+            raise ValueError("servers take `server_context()`, clients `client_context()`")
+        if server_side or self._expected is not None:
+            return self._expected
+        named = NAME.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
+        if named is None:
+            raise PeerRefused(f"the host {host!r} names no service, as db.service.consul does")
+        own = self._credentials.leaf.value.identity
+        return Identity(own.trust_domain, named["dc"] or own.datacenter, named["service"])
+
+    def _check(self, roots: Roots, expected: Identity | None) -> Check:
+        def check(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
+            certificate: Any = connection.getpeercert()
+            try:
+                peer = self._credentials.authenticate(certificate, roots)
+                # TLS 1.2 resumes by session ID, which Python cannot turn off, and OpenSSL then verifies nothing.
+                if connection.session_reused and ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
+                    raise PeerRefused("the certificate of a resumed session has expired")
+                if expected is None:
+                    self._credentials.authorize(peer)
+                elif peer.uri.lower() != expected._replace(trust_domain=peer.trust_domain).uri.lower():
+                    raise PeerRefused(f"peer certificate mismatch got {peer.uri}, want {expected.uri}")
+            except PeerRefused as error:
+                if expected is None:  # servers drop failed handshakes without a word
+                    LOG.warning("refused a connection: %s", error)
+                raise
+
+        return check
+
+    def _current(self) -> _InnerContext:
+        roots, leaf, inner = self._credentials.roots.value, self._credentials.leaf.value, self._inner
+        made_of = (roots, leaf, self._alpn, self.minimum_version)
+        if inner is None or inner.made_of != made_of:
+            inner = _InnerContext(self.protocol)
+            inner.made_of = made_of
+            inner.check_hostname, inner.verify_mode = False, ssl.CERT_REQUIRED
+            inner.minimum_version = max(self.minimum_version, ssl.TLSVersion.TLSv1_2)
+            inner.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+            if self._server_side:
+                inner.num_tickets = 0
+            inner.set_ecdh_curve("prime256v1")  # as in env.tls, for quick handshakes
+            if self._alpn:
+                inner.set_alpn_protocols(self._alpn)
+            verify_as_go(inner)
+            if roots.certificates:
+                inner.load_verify_locations(cadata=b"".join(roots.certificates))
+            load_pair(inner, leaf.chain, leaf.key)
+            self._inner = inner
+        return inner
+
+
+def _is_connected(sock: socket.socket) -> bool:
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,141 @@
+"""A service's leaf certificate, the roots and its intentions, kept current; and the checks of peers against them."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from pyconsul_agent.api.connect.intentions import ANY, Decision, by_source, default_decision
+from pyconsul_agent.api.connect.watched import Watched
+from pyconsul_agent.api.transport import APIError, Caller, escaped
+from pyconsul_agent.env.pem import certificates, load_pair
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.wire.spiffe import Identity, parse_identity
+
+SILENCE_S_MAX = 30.0
+"""Three waits for the roots. After it the agent hangs, or this is a forked process in which nothing is watched."""
+APPLICATION_VERIFICATION = 50
+"""OpenSSL's code for a certificate that the application refuses."""
+
+
+class PeerRefused(ssl.SSLCertVerificationError):
+    """The peer is not the expected service, may not connect, or cannot be checked now."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(ssl.SSL_ERROR_SSL, text)
+        self.verify_code, self.verify_message = APPLICATION_VERIFICATION, text
+        self.library, self.reason = "SSL", "CERTIFICATE_VERIFY_FAILED"
+
+
+class Roots(NamedTuple):
+    """Certificates are in DER form."""
+
+    trust_domain: str
+    certificates: frozenset[bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Leaf:
+    """`chain` is in DER form, `key` PEM."""
+
+    identity: Identity
+    chain: list[bytes]
+    key: str = field(repr=False)
+
+
+class Credentials:
+    """Checks never wait, and may be made from any thread."""
+
+    def __init__(self, caller: Caller, service: str) -> None:
+        self._caller = caller
+        self._service = service
+        self.roots = Watched(caller, "/v1/agent/connect/ca/roots", {"wait": "10s"}, _roots)
+        self.leaf = Watched(caller, f"/v1/agent/connect/ca/leaf/{escaped(service)}", {"wait": "60s"}, _leaf)
+        query = {"by": "destination", "name": service, "wait": "30s"}
+        self._decisions = Watched(caller, "/v1/connect/intentions/match", query, self._read_decisions)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Raises ConsulError."""
+        if self._tasks:
+            raise ConsulError(f"the TLS of {self._service} is open already")
+        watches = (self.roots, self.leaf, self._decisions)
+        try:
+            for watch in watches:
+                await watch.load()
+        except APIError as error:
+            hint = " (the token needs service:write for it)" if error.status == 403 else ""
+            raise APIError(f'no TLS for service "{self._service}": {error}{hint}', error.status) from None
+        self._tasks = [asyncio.create_task(watch.follow(), name=f"TLS of {self._service}") for watch in watches]
+
+    async def stop(self) -> None:
+        """Every check fails from now on."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def require_started(self) -> None:
+        """Raises ConsulError."""
+        if not self._tasks:
+            raise ConsulError(f"the TLS of {self._service} is used outside of its `with` block")
+
+    def authenticate(self, certificate: Any, verified_by: Roots) -> Identity:
+        """Whose certificate OpenSSL has verified with these roots. Raises PeerRefused."""
+        if failure := (self.roots.failure if self._tasks else "stopped"):
+            raise PeerRefused(f"the roots are unknown: {failure}")
+        if time.monotonic() - self.roots.answered_at > SILENCE_S_MAX:
+            raise PeerRefused(f"the roots are unknown: no answer of the agent for {SILENCE_S_MAX:g} s")
+        roots = self.roots.value
+        if not verified_by.certificates <= roots.certificates:
+            raise PeerRefused("a root was removed during the handshake")
+        peer = identity_of(certificate)
+        if peer.trust_domain != roots.trust_domain:
+            raise PeerRefused(f"{peer.uri} is of another trust domain")
+        return peer
+
+    def authorize(self, peer: Identity) -> None:
+        """Raises PeerRefused unless this caller may connect."""
+        if failure := self._decisions.failure:
+            raise PeerRefused(f"the intentions are unknown: {failure}")
+        decisions = self._decisions.value
+        decision = decisions.get(peer.name, decisions[ANY])
+        if not decision.allowed:
+            raise PeerRefused(
+                f'authz call denied: service={self._service} source={peer.name} reason="{decision.reason}"'
+            )
+
+    async def _read_decisions(self, document: Any) -> dict[str, Decision]:
+        decisions = by_source(document[self._service] or ())
+        if ANY not in decisions:
+            decisions[ANY] = await default_decision(self._caller, self.leaf.value.identity)
+        return decisions
+
+
+def identity_of(certificate: Any) -> Identity:
+    """The service that a result of `getpeercert` names. Raises PeerRefused."""
+    uris = [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "URI"]
+    if len(uris) != 1:
+        raise PeerRefused(f"the peer's certificate has {len(uris)} URIs instead of one")
+    try:
+        identity = parse_identity(uris[0])
+    except ValueError as error:
+        raise PeerRefused(str(error)) from None
+    if identity.is_agent:
+        raise PeerRefused(f"{identity.uri} is no service")
+    return identity
+
+
+async def _roots(document: Any) -> Roots:
+    found = frozenset(der for root in document["Roots"] or () for der in certificates(root["RootCert"]))
+    return Roots(document["TrustDomain"].lower(), found)
+
+
+async def _leaf(document: Any) -> Leaf:
+    leaf = Leaf(parse_identity(document["ServiceURI"]), certificates(document["CertPEM"]), document["PrivateKeyPEM"])
+    load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), leaf.chain, leaf.key)  # a bad one must not replace a good one
+    return leaf

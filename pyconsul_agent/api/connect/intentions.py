@@ -1,0 +1,53 @@
+"""Who may call a service. Decided from a copy of its intentions, since a handshake cannot wait for the agent."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from pyconsul_agent.api.transport import APIError, Caller
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.wire.spiffe import Identity
+
+ANY = "*"
+ATTEMPTS_MAX = 5
+RETRY_S = 0.1
+
+
+class Decision(NamedTuple):
+    """As `/v1/agent/connect/authorize` would answer."""
+
+    allowed: bool
+    reason: str
+
+
+def by_source(matches: Sequence[Mapping[str, Any]]) -> dict[str, Decision]:
+    """Of the intentions that match a destination, highest precedence first. ANY stands for all other sources."""
+    decisions: dict[str, Decision] = {}
+    for row in matches:
+        if row.get("SourcePeer") or (row.get("SourceNS") or ANY) not in ("default", ANY):
+            continue
+        source = row["SourceName"]
+        action = "HTTP permissions" if row.get("Permissions") else row.get("Action")
+        reason = f"Matched intention: {source} => {row['DestinationName']} ({action})"
+        decisions.setdefault(source, Decision(action == "allow", reason))
+        if source == ANY:
+            break
+    return decisions
+
+
+async def default_decision(caller: Caller, own: Identity) -> Decision:
+    """What the agent decides for a source that no intention names. Raises ConsulError, but never APIError."""
+    body = json.dumps({"Target": own.name, "ClientCertURI": own._replace(name=str(uuid.uuid4())).uri}).encode()
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            answer = (await caller.ask("POST", "/v1/agent/connect/authorize", body=body)).json()
+        except APIError as error:  # must not pass for an outage of servers, in which the older intentions stay
+            raise ConsulError(f"the default policy is unknown: {error}") from error
+        if not answer["Reason"].startswith("Matched"):
+            return Decision(answer["Authorized"] is True, answer["Reason"])
+        await asyncio.sleep(RETRY_S)  # the agent's cache has a wildcard intention that the servers' list had not
+    raise ConsulError(f"the default policy is unknown: {answer['Reason']}")

@@ -1,0 +1,111 @@
+"""Listeners that turn accepted connections into relays, which outlive them."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from functools import partial
+from pathlib import Path
+
+from pyconsul_agent.api.connect.credentials import PeerRefused
+from pyconsul_agent.api.connect.relay import NothingSent, Relay
+from pyconsul_agent.api.connect.routes import Inbound, Outbound
+from pyconsul_agent.api.connect.sockets import Address, describe, listen, shown
+from pyconsul_agent.api.transport import LOG
+from pyconsul_agent.env.descriptors import check_room
+from pyconsul_agent.errors import ConsulError, NetError
+
+ACCEPT_PAUSE_S = 1.0
+
+
+class Listeners:
+    """Of one program. The limit of open files bounds connections: the last eighth is kept for dialing."""
+
+    def __init__(self) -> None:
+        self.routes: dict[Address, Inbound | Outbound] = {}
+        """By the address that is listened on. A route may be replaced at any time."""
+        self._sockets: dict[Address, socket.socket] = {}
+        self._connecting: dict[asyncio.Task[None], socket.socket] = {}
+        self._relays: set[Relay] = set()
+        self._fewer = asyncio.Event()
+
+    @property
+    def connections(self) -> int:
+        """Open ones, and those in their handshake."""
+        return len(self._connecting) + len(self._relays)
+
+    async def add(self, address: Address, route: Inbound | Outbound, mode: int | None = None) -> None:
+        """Raises NetError."""
+        if not isinstance(address, str) and not address[1]:
+            raise NetError(f"listen tcp {shown(address)}: a port is missing")
+        self._sockets[address], self.routes[address] = await listen(address, mode), route
+        self._resume(address)
+
+    def remove(self, address: Address) -> None:
+        """Accept no more there."""
+        del self.routes[address]
+        with self._sockets.pop(address) as sock:
+            asyncio.get_running_loop().remove_reader(sock.fileno())
+        if isinstance(address, str):
+            Path(address).unlink(missing_ok=True)
+
+    def remove_all(self) -> None:
+        """Accept no more anywhere."""
+        for address in list(self.routes):
+            self.remove(address)
+
+    async def drained(self) -> None:
+        """Return when there is no connection."""
+        while self.connections:
+            self._fewer.clear()
+            await self._fewer.wait()
+
+    async def close(self) -> None:
+        """End all listeners and connections."""
+        self.remove_all()
+        for task in self._connecting:
+            task.cancel()
+        for relay in list(self._relays):
+            relay.close()
+        await self.drained()
+
+    def _resume(self, address: Address) -> None:
+        if address in self._sockets:
+            asyncio.get_running_loop().add_reader(self._sockets[address].fileno(), self._accept, address)
+
+    def _accept(self, address: Address) -> None:
+        loop, listener = asyncio.get_running_loop(), self._sockets[address]
+        try:
+            check_room()
+            accepted, peer = listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return
+        except OSError as error:
+            LOG.error("cannot accept on %s: %s", shown(address), describe(error))
+            loop.remove_reader(listener.fileno())
+            loop.call_later(ACCEPT_PAUSE_S, self._resume, address)
+            return
+        accepted.setblocking(False)
+        task = loop.create_task(self._connect(self.routes[address], accepted))
+        self._connecting[task] = accepted
+        task.add_done_callback(partial(self._connected, peer or "a local process", address))
+
+    async def _connect(self, route: Inbound | Outbound, accepted: socket.socket) -> None:
+        relay = Relay(*await route.connect(accepted), self._closed)
+        self._relays.add(relay)
+        relay.start()
+
+    def _connected(self, peer: Address, address: Address, task: asyncio.Task[None]) -> None:
+        accepted = self._connecting.pop(task)
+        self._fewer.set()
+        if task.cancelled():
+            accepted.close()
+        elif (error := task.exception()) is not None:
+            accepted.close()
+            why = describe(error) if isinstance(error, OSError | ConsulError) else repr(error)
+            log = LOG.debug if isinstance(error, NothingSent | PeerRefused) else LOG.error  # the check logs refusals
+            log("connection from %s to %s failed: %s", shown(peer), shown(address), why)
+
+    def _closed(self, relay: Relay) -> None:
+        self._relays.discard(relay)
+        self._fewer.set()

@@ -1,0 +1,124 @@
+"""Where an accepted connection goes: inbound to the local service, outbound to an instance of an upstream."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import socket
+from dataclasses import dataclass
+
+from pyconsul_agent.api.connect.contexts import ServiceContext
+from pyconsul_agent.api.connect.relay import Secured
+from pyconsul_agent.api.connect.sockets import Address, describe, dial, shown
+from pyconsul_agent.api.connect.watched import MALFORMED
+from pyconsul_agent.api.transport import LOG, NOT_FOUND, Caller, escaped
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import ConsulError, NetError
+from pyconsul_agent.wire.spiffe import Identity
+
+ATTEMPTS_MAX = 3
+INSTANCES_KEPT_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class LocalService:
+    """The application behind a public listener."""
+
+    address: Address
+    connect_timeout_s: float = 1.0
+    handshake_timeout_s: float = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Upstream:
+    """A service or a prepared query."""
+
+    name: str
+    datacenter: str = ""
+    is_query: bool = False
+    connect_timeout_s: float = 10.0
+
+
+class Inbound:
+    """The application is dialed only for a caller that has been authorized."""
+
+    def __init__(self, context: ServiceContext, local: LocalService) -> None:
+        self._context = context
+        self._local = local
+
+    async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
+        """Both ends of a relay. Raises OSError and ConsulError."""
+        secured = Secured(accepted, self._context, None)
+        async with timeout(self._local.handshake_timeout_s):
+            await secured.handshake()
+        try:
+            async with timeout(self._local.connect_timeout_s):
+                return await dial(self._local.address), secured
+        except TimeoutError:
+            raise NetError(f"dial {shown(self._local.address)}: i/o timeout") from None
+
+
+class Outbound:
+    """Tries passing instances in random order."""
+
+    def __init__(self, context: ServiceContext, upstream: Upstream, caller: Caller, own: Identity) -> None:
+        self._context = context
+        self._upstream = upstream
+        self._caller = caller
+        self._expected = Identity(own.trust_domain, upstream.datacenter or own.datacenter, upstream.name)
+        name = escaped(upstream.name)
+        self._path = f"/v1/query/{name}/execute" if upstream.is_query else f"/v1/health/connect/{name}"
+        self._found: list[tuple[Address, Identity]] = []
+        self._asked_at = -math.inf
+        self._asking = asyncio.Lock()  # or a burst of connections would exceed the agent's limit for one client
+
+    async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
+        """Both ends of a relay. Raises OSError and ConsulError."""
+        now, upstream = asyncio.get_running_loop().time, self._upstream
+        began = now()
+        async with timeout(upstream.connect_timeout_s), self._asking:
+            if self._asked_at <= began - (INSTANCES_KEPT_S if self._found else 0):
+                self._asked_at, self._found = now(), await self._instances()
+        # compat: Consul tries one instance only.
+        left = random.sample(self._found, min(len(self._found), ATTEMPTS_MAX))
+        why = "no healthy instances found"
+        while left:
+            share_s = (began + upstream.connect_timeout_s - now()) / len(left)
+            address, expected = left.pop()
+            try:
+                async with timeout(share_s):
+                    return accepted, await self._secured(address, expected)
+            except (OSError, NetError) as error:
+                why = str(error) if isinstance(error, NetError) else f"{shown(address)}: {describe(error)}"
+                if left:
+                    LOG.warning("trying another instance of %s: %s", upstream.name, why)
+        self._asked_at = -math.inf
+        raise NetError(f"failed to dial {upstream.name}: {why}")
+
+    async def _secured(self, address: Address, expected: Identity) -> Secured:
+        sock = await dial(address)
+        try:
+            secured = Secured(sock, self._context, expected)
+            await secured.handshake()
+        except BaseException:
+            sock.close()
+            raise
+        return secured
+
+    async def _instances(self) -> list[tuple[Address, Identity]]:
+        expected, is_query = self._expected, self._upstream.is_query
+        query = {"dc": expected.datacenter, "stale": "", "connect" if is_query else "passing": "true"}
+        reply = await self._caller.get(self._path, query)
+        if reply.status == NOT_FOUND:
+            raise ConsulError(f"GET {self._path}: not found")
+        rows = reply.json()
+        try:
+            if is_query:
+                rows, expected = rows["Nodes"], expected._replace(datacenter=rows["Datacenter"], name=rows["Service"])
+            return [
+                ((row["Service"]["Address"] or row["Node"]["Address"], row["Service"]["Port"]), expected)
+                for row in rows or ()
+            ]
+        except MALFORMED as error:
+            raise ConsulError(f"GET {self._path}: unusable answer: {error}") from None

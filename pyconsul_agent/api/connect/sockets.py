@@ -1,0 +1,99 @@
+"""Non-blocking sockets for relays: TCP by name or address, and Unix sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import os
+import socket
+from pathlib import Path
+
+from pyconsul_agent.env.failures import dial_failure, endpoint, listen_failure, tls_reason
+from pyconsul_agent.env.real_net import bind_socket, connect_socket, family_of, set_stream_options
+from pyconsul_agent.errors import NetError
+
+Address = tuple[str, int] | str
+"""Host and port, or the path of a Unix socket."""
+
+BACKLOG = 1024
+BUSY_RETRY_S = 0.01
+
+
+def shown(address: Address) -> str:
+    """For the log."""
+    return address if isinstance(address, str) else endpoint(*address[:2])
+
+
+def describe(error: Exception) -> str:
+    """For the log."""
+    return "i/o timeout" if isinstance(error, TimeoutError) else tls_reason(error)
+
+
+async def dial(address: Address) -> socket.socket:
+    """Has no timeout of its own. Raises NetError."""
+    if isinstance(address, str):
+        return await _connected(address)
+    *others, last = await _resolved(address[0])
+    for host in others:
+        try:
+            return await _connected((host, address[1]))
+        except NetError:
+            continue  # the error of the last address is told
+    return await _connected((last, address[1]))
+
+
+async def _connected(address: Address) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else family_of(address[0]))
+    try:
+        sock.setblocking(False)
+        if isinstance(address, str):
+            while (code := sock.connect_ex(address)) == errno.EAGAIN:  # a full backlog cannot be polled for
+                await asyncio.sleep(BUSY_RETRY_S)
+            if code:
+                raise OSError(code, os.strerror(code))
+        else:
+            set_stream_options(sock)
+            await connect_socket(sock, address)
+    except BaseException as error:
+        sock.close()
+        if isinstance(error, OSError):
+            raise dial_failure("unix" if isinstance(address, str) else "tcp", shown(address), error) from None
+        if isinstance(error, OverflowError):
+            raise NetError(f"dial tcp {shown(address)}: invalid port") from None
+        raise
+    return sock
+
+
+async def listen(address: Address, mode: int | None = None) -> socket.socket:
+    """`mode` is for a Unix socket, which replaces one that nobody listens on. Raises NetError."""
+    if isinstance(address, str):
+        sock = socket.socket(socket.AF_UNIX)
+    else:
+        sock = bind_socket(socket.SOCK_STREAM, "tcp", address[0] and (await _resolved(address[0]))[0], address[1])
+    try:
+        if isinstance(address, str):
+            sock.setblocking(False)
+            if Path(address).is_socket() and sock.connect_ex(address) == errno.ECONNREFUSED:
+                os.unlink(address)
+            sock.bind(address)
+            if mode is not None:
+                os.chmod(address, mode)
+        sock.listen(BACKLOG)
+    except OSError as error:
+        sock.close()
+        raise listen_failure("unix" if isinstance(address, str) else "tcp", shown(address), error) from None
+    return sock
+
+
+async def _resolved(host: str) -> list[str]:
+    """IPv4 first."""
+    try:
+        return [str(ipaddress.ip_address(host))]
+    except ValueError:
+        loop = asyncio.get_running_loop()
+    try:
+        found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, ValueError):
+        raise NetError(f"lookup {host}: no such host") from None
+    return [str(each[4][0]) for each in sorted(found, key=lambda each: each[0])]

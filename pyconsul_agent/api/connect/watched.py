@@ -1,0 +1,69 @@
+"""A value that blocking queries keep current, and that tells when it cannot be relied on."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Generic, TypeVar
+
+from pyconsul_agent.api.transport import LOG, NOT_FOUND, APIError, Caller
+from pyconsul_agent.errors import ConsulError
+
+T = TypeVar("T")
+
+PAUSE_S = 0.05
+PAUSE_S_MAX = 2.0
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+"""What reading a document of another shape raises."""
+
+
+class Watched(Generic[T]):
+    """`load` once, then `follow` in a task. Attributes may be read from any thread."""
+
+    value: T
+
+    def __init__(
+        self, caller: Caller, path: str, query: Mapping[str, str], read: Callable[[Any], Awaitable[T]]
+    ) -> None:
+        self._caller = caller
+        self._path = path
+        self._query = query
+        self._read = read
+        self._index = 0
+        self.failure = "not started"
+        """Why `value` must not be used, else empty. An agent that only lacks its servers is no reason."""
+        self.answered_at = 0.0
+
+    async def load(self) -> None:
+        """Ask once. Raises ConsulError."""
+        known, self._index = self._index, 0
+        reply = await self._caller.get(self._path, {**self._query, "index": known} if known else self._query)
+        if reply.status == NOT_FOUND:
+            raise APIError(f"GET {self._path}: not found", reply.status)
+        try:
+            self.value = await self._read(reply.json())
+        except MALFORMED as error:
+            raise APIError(f"GET {self._path}: unusable answer: {error}", reply.status) from None
+        self._index = reply.index if reply.index >= known else 0
+        self.failure, self.answered_at = "", time.monotonic()
+
+    async def follow(self) -> None:
+        """Ask until cancelled, through every outage."""
+        pause_s, logged = PAUSE_S, ""
+        try:
+            while True:
+                try:
+                    await self.load()
+                    pause_s, logged = PAUSE_S, ""
+                except ConsulError as error:
+                    if isinstance(error, APIError) and error.status >= 500:
+                        self.answered_at = time.monotonic()
+                    else:
+                        self.failure = str(error)
+                    if str(error) != logged:
+                        LOG.warning("the watch of %s waits for Consul: %s", self._path, error)
+                    pause_s, logged = min(2 * pause_s, PAUSE_S_MAX), str(error)
+                await asyncio.sleep(pause_s)
+        finally:
+            self.failure = "stopped"

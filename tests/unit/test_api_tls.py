@@ -1,0 +1,249 @@
+"""The contexts of `Consul.tls` in handshakes: whom they accept, and that they fail closed."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import time
+
+import pytest
+
+from pyconsul_agent import APIError, ConsulError, NoAnswer, ServiceTLS
+from pyconsul_agent.api.connect import credentials, intentions, watched
+from pyconsul_agent.api.connect.credentials import PeerRefused
+from pyconsul_agent.api.transport import Caller, Reply
+from pyconsul_agent.env.pem import certificates, load_pair
+from testbed.loops import run_async
+from testbed.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, serving, uri_of
+
+
+@pytest.fixture
+def agent(monkeypatch):
+    monkeypatch.setattr(watched, "PAUSE_S", 0.001)
+    monkeypatch.setattr(watched, "PAUSE_S_MAX", 0.01)
+    monkeypatch.setattr(intentions, "RETRY_S", 0)
+    return ScriptedAgent()
+
+
+@pytest.fixture
+async def db(agent):
+    async with ServiceTLS(Caller(agent), "db") as tls:
+        yield tls
+
+
+def holder(root, *uris, server=False, version=ssl.TLSVersion.TLSv1_3):
+    """An ordinary context that shows a leaf and checks nothing."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, version
+    if uris:
+        leaf = root.leaf(*uris)
+        load_pair(context, certificates(leaf["CertPEM"]), leaf["PrivateKeyPEM"])
+    return context
+
+
+def wrapped(client, server, **options):
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    return client.wrap_bio(down, up, **options), server.wrap_bio(up, down, server_side=True)
+
+
+def talk(ends, step=lambda end: end.do_handshake()):
+    for end in ends * 3:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            step(end)
+    for sender, receiver in (ends, ends[::-1]):
+        sender.write(b"hello")
+        assert receiver.read() == b"hello"
+    return ends
+
+
+def shake(client, server, **options):
+    return talk(wrapped(client, server, **options))
+
+
+def rule(source, action, destination="db", **more):
+    return {"SourceNS": "default", "SourceName": source, "DestinationName": destination, "Action": action, **more}
+
+
+@pytest.mark.parametrize(
+    ("rules", "default", "allowed"),
+    [
+        ([], True, True),
+        ([], False, False),
+        ([rule("web", "allow"), rule("*", "deny")], False, True),
+        ([rule("*", "deny"), rule("web", "allow", "*")], True, False),
+        ([rule("web", "deny"), rule("web", "allow", "*")], True, False),
+        ([rule("web", "", Permissions=[{"Action": "allow"}])], True, False),
+        ([rule("Web", "allow")], False, False),
+        ([rule("web", "allow", SourcePeer="other")], False, False),
+    ],
+)
+async def test_the_first_intention_of_a_caller_decides_else_the_default(agent, db, rules, default, allowed):
+    server = db.server_context()
+    await agent.change(intentions=rules, default={"Authorized": default, "Reason": "default"})
+    with contextlib.nullcontext() if allowed else pytest.raises(PeerRefused, match="denied: service=db source=web"):
+        shake(holder(agent.roots[0], uri_of("web")), server)
+
+
+async def test_a_deleted_wildcard_in_the_agents_cache_is_not_taken_for_the_default(agent, db):
+    await agent.change(default={"Authorized": True, "Reason": "Matched intention: ALLOW default/* => default/db"})
+    with pytest.raises(PeerRefused, match="default policy is unknown"):
+        shake(holder(agent.roots[0], uri_of("web")), db.server_context())
+
+
+@pytest.mark.parametrize(
+    ("uris", "why"),
+    [
+        ((), "did not return a certificate"),
+        ((uri_of("web"), uri_of("admin")), "2 URIs"),
+        ((uri_of("web", trust_domain="other.consul"),), "another trust domain"),
+        ((f"spiffe://{TRUST_DOMAIN}/agent/client/dc/dc1/id/web",), "is no service"),
+        (("https://web",), "'spiffe' scheme"),
+    ],
+)
+async def test_a_caller_must_be_one_service_of_the_trust_domain(agent, db, uris, why):
+    with pytest.raises(ssl.SSLError, match=why):
+        shake(holder(agent.roots[0], *uris), db.server_context())
+
+
+async def test_a_client_accepts_only_the_service_and_datacenter_that_it_expects(agent, db):
+    server = holder(agent.roots[0], uri_of("api", "dc2"), server=True)
+    shake(db.client_context("api", datacenter="dc2"), server)
+    shake(db.client_context(), server, server_hostname="v1.api.service.dc2.consul")
+    for client, host, why in [
+        (db.client_context("api"), "api.service.dc2.consul", "mismatch"),
+        (db.client_context(), "web.service.dc2.consul", "mismatch"),
+        (db.client_context(), "example.org", "names no service"),
+        (db.client_context(), None, "names no service"),
+    ]:
+        with pytest.raises(PeerRefused, match=why):
+            shake(client, server, server_hostname=host)
+
+
+async def test_settings_of_a_library_do_not_weaken_a_context(agent, db):
+    other, client = Root("other"), db.client_context("api")
+    client.load_verify_locations(cadata=other.pem)
+    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+    with pytest.raises(ssl.SSLCertVerificationError, match="local issuer"):
+        shake(client, holder(other, uri_of("api"), server=True))
+
+
+@pytest.mark.parametrize("step", [lambda end: end.read(), lambda end: end.write(b"x")])
+async def test_an_implicit_handshake_is_checked_and_a_refusal_stays(agent, db, step):
+    ends = wrapped(db.client_context("api"), db.server_context())
+    for _ in range(2):
+        with pytest.raises(PeerRefused, match="mismatch"):
+            talk(ends, step)
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_a_removed_root_is_refused_also_with_a_session_or_a_begun_handshake(agent, db, version):
+    old, new = agent.roots[0], Root("second")
+    await agent.change(roots=[new, old])
+    pairs = [
+        (holder(old, uri_of("web"), version=version), db.server_context()),
+        (db.client_context("api"), holder(old, uri_of("api"), server=True, version=version)),
+    ]
+    before = [(pair, shake(*pair), wrapped(*pair)) for pair in pairs]
+    await agent.change(roots=[new])
+    for pair, finished, begun in before:
+        with pytest.raises(ssl.SSLCertVerificationError, match="local issuer"):
+            shake(*pair, session=finished[0].session)
+        with pytest.raises(PeerRefused, match="root was removed"):
+            talk(begun)
+
+
+async def test_a_resumed_session_is_authorized_again_and_ends_with_its_certificate(agent, db, monkeypatch):
+    leaf = agent.roots[0].leaf(uri_of("db"))
+    monkeypatch.setattr(
+        agent.roots[0], "leaf", lambda uri, made=agent.roots[0].leaf: leaf if "db" in uri else made(uri)
+    )
+    await agent.change()
+    pair = holder(agent.roots[0], uri_of("web"), version=ssl.TLSVersion.TLSv1_2), db.server_context()
+    first = shake(*pair)
+    allowed, expired, denied = (wrapped(*pair, session=first[0].session) for _ in range(3))
+    talk(allowed)
+    with monkeypatch.context() as patch, pytest.raises(PeerRefused, match="has expired"):
+        patch.setattr(time, "time", lambda now=time.time: now() + 7200)
+        talk(expired)
+    await agent.change(intentions=[rule("web", "deny")])
+    with pytest.raises(PeerRefused, match="denied"):
+        talk(denied)
+    assert all(server.session_reused for _, server in (allowed, expired, denied))
+
+
+@pytest.mark.parametrize(
+    "failures",
+    [
+        {"/": NoAnswer("down")},
+        {"match": Reply(403, 0, b"ACL not found")},
+        {"match": Reply(200, 9, b"[]")},
+        {"authorize": Reply(500, 0, b"No cluster leader")},
+        {"roots": Reply(404, 0, b"")},
+    ],
+)
+async def test_callers_are_refused_until_the_agent_answers_well_again(agent, db, failures):
+    pair = holder(agent.roots[0], uri_of("web")), db.server_context()
+    for each in (failures, {"/": Reply(500, 0, b"No cluster leader")}):
+        await agent.change(failures=each)
+        with pytest.raises(PeerRefused, match="are unknown"):
+            shake(*pair)
+    await agent.change(failures={})
+    shake(*pair)
+
+
+async def test_the_last_intentions_hold_while_servers_are_away(agent, db):
+    await agent.change(intentions=[rule("web", "allow"), rule("*", "deny")])
+    await agent.change(failures={"/": Reply(500, 0, b"No cluster leader")})
+    shake(holder(agent.roots[0], uri_of("web")), db.server_context())
+    with pytest.raises(PeerRefused, match="denied"):
+        shake(holder(agent.roots[0], uri_of("api")), db.server_context())
+
+
+async def test_a_silent_agent_ends_handshakes(db, monkeypatch):
+    monkeypatch.setattr(credentials, "SILENCE_S_MAX", 0)
+    with pytest.raises(PeerRefused, match="no answer of the agent"):
+        shake(db.client_context("db"), db.server_context())
+
+
+async def test_contexts_work_only_within_the_block(agent):
+    tls = ServiceTLS(Caller(agent), "db")
+    with pytest.raises(ConsulError, match="outside of its `with` block"):
+        tls.server_context()
+    async with tls:
+        pair = tls.client_context("db"), tls.server_context()
+    with pytest.raises(PeerRefused, match="stopped"):
+        shake(*pair)
+
+
+async def test_a_refused_token_is_told_what_it_needs(agent):
+    agent.failures = {"leaf": Reply(403, 0, b"Permission denied")}
+    with pytest.raises(APIError, match=r'"db": Permission denied .*service:write'):
+        await ServiceTLS(Caller(agent), "db").__aenter__()
+
+
+async def test_a_wrapped_listening_socket_follows_roots_and_intentions(agent, db):
+    def accept():
+        with listener.accept()[0] as accepted:
+            accepted.sendall(accepted.recv(5))
+            return db.peer(accepted).name
+
+    with db.server_context().wrap_socket(socket.create_server(("127.0.0.1", 0)), server_side=True) as listener:
+        await agent.change(roots=[Root("second")], intentions=[rule("api", "deny")])
+        results = []
+        for name in ("web", "api"):
+            call = echoes(listener.getsockname(), ssl=holder(agent.roots[0], uri_of(name)))
+            results += await asyncio.gather(call, asyncio.to_thread(accept), return_exceptions=True)
+    assert results[:3] == [True, "web", False] and isinstance(results[3], PeerRefused)
+
+
+@pytest.mark.parametrize("uvloop", [False, True])
+def test_both_event_loops_make_the_checks(agent, uvloop):
+    async def main():
+        async with ServiceTLS(Caller(agent), "db") as db, serving("127.0.0.1", ssl=db.server_context()) as address:
+            assert await echoes(address, ssl=db.client_context("db"))
+            with pytest.raises(PeerRefused, match="mismatch"):
+                await echoes(address, ssl=db.client_context("api"))
+            await agent.change(intentions=[rule("db", "deny")])
+            assert not await echoes(address, ssl=db.client_context("db"))
+
+    run_async(main(), uvloop=uvloop)
