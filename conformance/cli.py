@@ -107,7 +107,7 @@ LAST = {
     ),
 }  # fmt: skip
 """Runs that end agents, and those that were made after them."""
-MISSING = {"connect proxy": "the built-in proxy", "connect envoy": "xDS"}
+MISSING = {"connect envoy": "xDS"}
 """Commands that come with features which we do not have yet."""
 ON_PURPOSE = {
     "agent-old-dc-flag": "we take the flags of 0.5",

@@ -20,6 +20,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.descriptors import raise_limit
+from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.timeouts import timeout
@@ -41,16 +42,8 @@ INTERRUPT, TERMINATED, HANGUP = "interrupt", "terminated", "hangup"
 def run(options: Options, env: Env, *, reread: Reread | None = None) -> int:
     """Run an agent until it is told to stop; the process's exit code. `reread` gives the options anew on reload."""
     raise_limit()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_main(options, env, reread))
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    return uvloop.new_event_loop
 
 
 def _write(text: str) -> None:

@@ -96,13 +96,15 @@ COMMANDS: dict[str, Entry] = {
     "connect": Entry(
         "Interact with Connect",
         group_usage=_SUB,
-        help="Certificates for services. This version has no proxy, envoy or expose.",
+        help="Certificates and proxies for services.",
     ),
     "connect ca": Entry(
         "Configures the certificate authority", group_usage=_SUB, help="Needs connect.enabled on the servers."
     ),
     "connect ca get-config": Entry("Shows the configuration of the CA", "connect_ca:GET_CONFIG"),
     "connect ca set-config": Entry("Replaces the configuration of the CA", "connect_ca:SET_CONFIG"),
+    "connect expose": Entry("Exposes a service through an ingress gateway", "connect_expose:EXPOSE"),
+    "connect proxy": Entry("Runs the built-in proxy for mutual TLS", "connect_proxy:PROXY"),
     "debug": Entry("Records what an agent is and does, for operators", "debug:DEBUG"),
     "event": Entry("Fire a new event", "event:EVENT"),
     "exec": Entry("Runs a command on many nodes", "exec:EXEC"),

@@ -1,0 +1,97 @@
+"""`connect expose`: put a service on a listener of an ingress gateway, and let the gateway call it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError
+
+KIND = "ingress-gateway"
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Write the config entry, then the intention. Either is left as it is when it exists."""
+    gateway, service = (context.text(flag).removeprefix("default/") for flag in (KIND, "service"))
+    if arguments:
+        return context.complain("Should have no non-flag arguments.")
+    if not service:
+        return context.complain("A service name must be given via the -service flag.")
+    if not gateway:
+        return context.complain("An ingress gateway service must be given via the -ingress-gateway flag.")
+    if "/" in gateway + service:
+        return context.complain("Invalid name: namespaces other than default are a feature of Consul Enterprise")
+    if not context.number("port"):
+        return context.complain("A port must be provided via the -port flag.")
+    if not 0 < context.number("port") <= 65535:
+        return context.complain("-port is a number from 1 to 65535")
+    api = context.api()
+    return _expose(context, api, gateway, service) or _allow(context, api, gateway, service)
+
+
+def _expose(context: Context, api: API, gateway: str, service: str) -> int:
+    port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.several("host")
+    try:
+        answer = api.get(f"/v1/config/{KIND}/{gateway}")
+        entry: Any = {"Kind": KIND, "Name": gateway} if answer.status == 404 else answer.expect_ok().json()
+    except APIError as error:
+        return context.complain(f"Error fetching existing ingress gateway configuration: {error}")
+    listener = _member(entry, "Listeners", "Port", port)
+    if listener.setdefault("Protocol", protocol) != protocol:
+        return context.complain(
+            f'Listener on port {port} already configured with conflicting protocol "{listener["Protocol"]}"'
+        )
+    if any((each["Name"], each.get("Hosts") or []) == (service, hosts) for each in listener.get("Services") or ()):
+        context.say(f'Service "{service}" already exposed through listener with port {port}')
+        return 0
+    _member(listener, "Services", "Name", service)["Hosts"] = hosts or None
+    try:
+        answer = api.put("/v1/config", {"cas": str(entry.get("ModifyIndex", 0))}, json.dumps(entry).encode())
+        if not answer.expect_ok().json():
+            return context.complain("Error writing ingress config entry: it was changed meanwhile, try again")
+    except APIError as error:
+        return context.complain(f"Error writing ingress config entry: {error}")
+    context.say(f'Successfully updated config entry for ingress service "{gateway}"')
+    return 0
+
+
+def _member(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
+    """The object of a list that has this value, added if there is none."""
+    members = parent[field] = parent.get(field) or []
+    if all(each[key] != value for each in members):
+        members.append({key: value})
+    return next(each for each in members if each[key] == value)
+
+
+def _allow(context: Context, api: API, gateway: str, service: str) -> int:
+    pair, names = f'"{gateway}" -> "{service}"', {"source": gateway, "destination": service}
+    try:
+        answer = api.get("/v1/connect/intentions/exact", names)
+        if answer.status != 404:
+            denies = answer.expect_ok().json().get("Action") == "deny"
+            context.say(f"Intention already exists for {pair}" + (", and denies the connection" if denies else ""))
+            return 0
+        api.put("/v1/connect/intentions/exact", names, b'{"SourceType": "consul", "Action": "allow"}').expect_ok()
+    except APIError as error:
+        return context.complain(f"Error setting up the intention: {error}")
+    context.say(f"Successfully set up intention for {pair}")
+    return 0
+
+
+EXPOSE = Command(
+    "consul connect expose [options]",
+    "Adds a service to a listener in the config entry of an ingress gateway, and an intention that allows the gateway "
+    "to call it, unless there is one between the two.",
+    run,
+    (
+        Flag(KIND, "string", "Name of the gateway's service. Required."),
+        Flag("service", "string", "Name of the service to expose. Required."),
+        Flag("port", "int", "Port of the gateway's listener. Required."),
+        Flag("protocol", "string", "Protocol of the listener.", default="tcp"),
+        Flag("host", "strings", "Host name that is routed to the service. May be repeated.", shown="value"),
+    ),
+    groups="CS",
+)

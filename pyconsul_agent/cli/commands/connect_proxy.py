@@ -1,0 +1,149 @@
+"""`connect proxy`: the built-in proxy. It is imported only to be run, so that help and completion stay quick."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.errors import ConfigError, ConsulError
+
+if TYPE_CHECKING:
+    from pyconsul_agent.api.connection import Connection
+    from pyconsul_agent.proxy.process import Options
+
+MANUAL_FLAGS = ("service", "listen", "service-addr", "upstream", "register", "register-id")
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Serve until a signal comes."""
+    from pyconsul_agent.proxy import process
+    from pyconsul_agent.telemetry.logging import LogStream, parse_level
+
+    def write(text: str) -> None:
+        with contextlib.suppress(OSError):  # traffic goes on when nobody reads the log
+            context.out.write(text)
+            context.out.flush()
+
+    def banner(text: str) -> None:
+        if not context.on("log-json"):
+            write(f"{text}\n")
+
+    if arguments:
+        return context.complain("==> Should have no non-flag arguments.")
+    if (level := parse_level(context.text("log-level"))) is None:
+        valid = "Valid log levels are: [TRACE DEBUG INFO WARN ERR]"
+        return context.complain(f"==> Invalid log level: {context.text('log-level')}. {valid}")
+    api = context.api()
+    banner("==> Consul Connect proxy starting...")
+    try:
+        options = _options(context, api, banner)
+    except ConfigError as error:
+        return context.complain(f"==> Error preparing configuration: {error}")
+    banner("\n==> Log data will now stream in as it occurs:\n")
+    logs = LogStream(
+        write=write, wall_ns=time.time_ns, format="json" if context.on("log-json") else "modern", level=level
+    )
+    log = logs.logger("proxy")
+    if context.text("pprof-addr"):
+        log.warn("-pprof-addr has no effect: it serves Go's profiler")
+    try:
+        process.run(_connection(api), options, log)
+    except ConsulError as error:
+        return context.complain(f"==> Failed running proxy: {error}")
+    banner("==> Consul Connect proxy shutdown")
+    return 0
+
+
+def _options(context: Context, api: API, banner: Callable[[str], None]) -> Options:
+    from pyconsul_agent.proxy.config import from_flags
+    from pyconsul_agent.proxy.process import Options
+
+    def line(name: str, value: str) -> None:
+        banner(f"{name:>22}: {value}")
+
+    proxy_id, sidecar_for, service = context.text("proxy-id"), context.text("sidecar-for"), context.text("service")
+    if not (proxy_id or sidecar_for or service):
+        proxy_id = context.environ.get("CONNECT_PROXY_ID", "")
+        sidecar_for = context.environ.get("CONNECT_SIDECAR_FOR", "")
+    if proxy_id or sidecar_for:
+        if flag := next((flag for flag in MANUAL_FLAGS if context.values[flag]), None):  # compat: Consul ignores it
+            raise ConfigError(f"-{flag} cannot be used with -proxy-id or -sidecar-for: the registration decides")
+        line("Configuration mode", "Agent API")
+        if not proxy_id:
+            line("Sidecar for ID", sidecar_for)
+            proxy_id = _sidecar_of(api, sidecar_for)
+        line("Proxy ID", proxy_id)
+        return Options(proxy_id=proxy_id, datacenter=context.text("datacenter"))
+    listen, local = context.text("listen"), context.text("service-addr")
+    if context.on("register") and not (service and listen):
+        raise ConfigError("-register may only be specified with -service and -listen")
+    config = from_flags(service, listen, local, context.several("upstream"), context.text("datacenter"))
+    line("Configuration mode", "Flags")
+    line("Service", service)
+    for upstream in context.several("upstream"):
+        line("Upstream", upstream.replace(":", " => ", 1))
+    line("Public listener", f"{listen} => {local}" if listen else "Disabled")
+    own_id = "-".join(filter(None, (service, "proxy", context.text("register-id"))))
+    return Options(config, own_id if context.on("register") else "")
+
+
+def _sidecar_of(api: API, service_id: str) -> str:
+    try:
+        services = api.get("/v1/agent/services").expect_ok().json()
+    except APIError as error:
+        raise ConfigError(f"Failed looking up sidecar proxy info for {service_id}: {error}") from None
+    found = sorted(
+        each["ID"]
+        for each in services.values()
+        if each.get("Kind") == "connect-proxy"
+        and each["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
+    )
+    if not found:
+        raise ConfigError(f"No sidecar proxy registered for {service_id}")
+    if len(found) > 1:
+        raise ConfigError(
+            f"More than one sidecar proxy registered for {service_id}.\n"
+            f"    Start proxy with -proxy-id and one of the following IDs: {', '.join(found)}"
+        )
+    return str(found[0])
+
+
+def _connection(api: API) -> Connection:
+    from pyconsul_agent.api.connection import Connection, from_environment
+
+    url = from_environment({}, f"{'unix' if api.unix_path else api.scheme}://{api.host}").url
+    token = api.headers.get("X-Consul-Token", "").encode("latin-1").decode()
+    server_name = api.server_name if api.tls is not None else ""
+    return Connection(url, token, api.tls, server_name or None, api.unix_path, api.headers.get("Authorization", ""))
+
+
+PROXY = Command(
+    "consul connect proxy [options]",
+    "Runs a TCP proxy that gives a service mutual TLS: it lets in the callers that intentions allow, and offers other "
+    "services on local ports. The token needs service:write for the service.\n\n"
+    "    $ consul connect proxy -sidecar-for web\n"
+    "    $ consul connect proxy -service web -upstream db:9191\n"
+    "    $ consul connect proxy -service db -listen :8443 -service-addr :5432 -register",
+    run,
+    (
+        Flag("sidecar-for", "string", "ID of the local service whose one registered proxy this is. Also from "
+             "CONNECT_SIDECAR_FOR."),
+        Flag("proxy-id", "string", "ID under which this proxy is registered. Also from CONNECT_PROXY_ID."),
+        Flag("service", "string", "Name of the service to act as, for a proxy that is configured by flags."),
+        Flag("upstream", "strings", "name:port or name:host:port at which to offer a service; name.query for a "
+             "prepared query. May be repeated.", shown="value"),
+        Flag("listen", "string", "host:port of the public listener. Needs -service-addr."),
+        Flag("service-addr", "string", "host:port of the application behind the public listener."),
+        Flag("register", "bool", "Register the public listener as <service>-proxy while the proxy runs."),
+        Flag("register-id", "string", "Suffix of the registered ID, for several proxies of a service on one agent."),
+        Flag("log-level", "string", "TRACE, DEBUG, INFO, WARN or ERR.", default="INFO"),
+        Flag("log-json", "bool", "Log as JSON."),
+        Flag("pprof-addr", "string", "Accepted without effect: it serves Go's profiler."),
+    ),
+    groups="CS",
+)  # fmt: skip

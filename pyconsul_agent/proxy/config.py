@@ -1,0 +1,134 @@
+"""What a proxy listens on and where that leads: from its registration, or from flags."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from pyconsul_agent.api.connect.routes import LocalService, Upstream
+from pyconsul_agent.api.connect.sockets import Address, shown
+from pyconsul_agent.errors import ConfigError
+
+LOOPBACK = "127.0.0.1"
+EVERY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the public listener's default
+PORT_MAX = 65535
+TIMEOUT_MS_MAX = 24 * 3600 * 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Listener:
+    """The public one, or an upstream's. `mode` is that of a Unix socket."""
+
+    bind: Address
+    target: LocalService | Upstream
+    mode: int | None = None
+
+    @property
+    def name(self) -> str:
+        """For the log."""
+        if isinstance(self.target, LocalService):
+            return "public listener"
+        return f"{shown(self.bind)}->{'prepared_query' if self.target.is_query else 'service'}:{self.target.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyConfig:
+    """`service` is whose certificate the proxy shows."""
+
+    service: str
+    listeners: tuple[Listener, ...]
+
+    def __post_init__(self) -> None:
+        binds = [listener.bind for listener in self.listeners]
+        for bind in binds:
+            if binds.count(bind) > 1:
+                raise ConfigError(f"two listeners have the address {shown(bind)}")
+
+
+def from_registration(service: Mapping[str, Any], datacenter: str = "") -> ProxyConfig:
+    """Of an answer of /v1/agent/service/<id>. `datacenter` is for upstreams that name none. Raises ConfigError."""
+    if service.get("Kind") != "connect-proxy":
+        raise ConfigError(f'service "{service.get("ID")}" is not a connect-proxy; for its sidecar use -sidecar-for')
+    proxy = service["Proxy"]
+    listeners = [_public(service, proxy), *(_upstream(each, datacenter) for each in proxy.get("Upstreams") or ())]
+    return ProxyConfig(proxy["DestinationServiceName"], tuple(filter(None, listeners)))
+
+
+def _public(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Listener | None:
+    config = proxy.get("Config") or {}
+    local: Address
+    if given := config.get("local_service_address"):
+        local = host_and_port("local_service_address", str(given), LOOPBACK)
+    elif proxy.get("LocalServiceSocketPath"):
+        local = proxy["LocalServiceSocketPath"]
+    else:
+        local = (proxy.get("LocalServiceAddress") or LOOPBACK, proxy.get("LocalServicePort", 0))
+    if not (port := config.get("bind_port") or service.get("Port")):
+        return None
+    host = str(config.get("bind_address") or service.get("Address") or EVERY_ADDRESS)
+    timeouts = _seconds(config, "local_connect_timeout_ms", 1000), _seconds(config, "handshake_timeout_ms", 10_000)
+    return Listener((host, _number("bind_port", port, PORT_MAX)), LocalService(local, *timeouts))
+
+
+def _upstream(row: Mapping[str, Any], datacenter: str) -> Listener | None:
+    """None for one without an address, as central configuration adds them."""
+    name, is_query = row["DestinationName"], row.get("DestinationType") == "prepared_query"
+    if row.get("DestinationPeer"):
+        raise ConfigError(f'upstream "{name}": the built-in proxy does not reach peered clusters')
+    timeout_s = _seconds(row.get("Config") or {}, "connect_timeout_ms", 10_000)
+    upstream = Upstream(name, row.get("Datacenter") or datacenter, is_query, timeout_s)
+    if port := row.get("LocalBindPort"):
+        return Listener((row.get("LocalBindAddress") or LOOPBACK, port), upstream)
+    if not row.get("LocalBindSocketPath"):
+        return None
+    mode = row.get("LocalBindSocketMode") or ""
+    if len(mode) > 4 or mode.strip("01234567"):
+        raise ConfigError(f'local_bind_socket_mode is octal, as 0600, not "{mode}"')
+    return Listener(row["LocalBindSocketPath"], upstream, int(mode, 8) if mode else None)
+
+
+def from_flags(service: str, listen: str, local: str, upstreams: Sequence[str], datacenter: str = "") -> ProxyConfig:
+    """Raises ConfigError."""
+    if not service:
+        raise ConfigError("-service or -proxy-id must be specified so that proxy can configure itself.")
+    if listen and not local:
+        raise ConfigError(
+            "-service-addr must be specified with -listen so the proxy knows the backend service address."
+        )
+    if not listen and not upstreams:
+        raise ConfigError("-service needs -listen or -upstream")
+    listeners = [_upstream_flag(text, datacenter) for text in upstreams]
+    if listen:
+        target = LocalService(host_and_port("-service-addr", local, LOOPBACK))
+        listeners.append(Listener(host_and_port("-listen", listen, EVERY_ADDRESS), target))
+    return ProxyConfig(service, tuple(listeners))
+
+
+def _upstream_flag(text: str, datacenter: str) -> Listener:
+    name, _, bind = text.partition(":")
+    is_query = name.endswith(".query")
+    name = name.removesuffix(".query" if is_query else ".service")
+    if not name or not bind:
+        raise ConfigError(f'Upstream value should be name:addr in "{text}"')
+    address = host_and_port("-upstream", bind if ":" in bind else f":{bind}", LOOPBACK)
+    return Listener(address, Upstream(name, datacenter, is_query))
+
+
+def host_and_port(name: str, text: str, default_host: str) -> tuple[str, int]:
+    """Raises ConfigError that begins with `name`."""
+    host, colon, port = text.rpartition(":")
+    if not colon or "/" in host:
+        raise ConfigError(f'{name} is host:port or :port, not "{text}"')
+    return host.strip("[]") or default_host, _number(f"{name}: a port", port, PORT_MAX)
+
+
+def _seconds(config: Mapping[str, Any], key: str, default_ms: int) -> float:
+    return _number(key, config.get(key) or default_ms, TIMEOUT_MS_MAX) / 1000
+
+
+def _number(name: str, value: object, most: int) -> int:
+    text = str(value).removesuffix(".0")
+    if not (text.isdecimal() and len(text) <= len(str(most)) and 1 <= int(text) <= most):
+        raise ConfigError(f'{name} is a number from 1 to {most}, not "{value}"')
+    return int(text)

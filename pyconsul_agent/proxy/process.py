@@ -1,0 +1,119 @@
+"""The process around a proxy: its start, its own registration, the log, signals and the end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from pyconsul_agent.api.connect.routes import LocalService
+from pyconsul_agent.api.connection import Connection
+from pyconsul_agent.api.consul import Consul
+from pyconsul_agent.api.registration import Registration
+from pyconsul_agent.api.transport import LOG, APIError, Caller
+from pyconsul_agent.api.watching import is_passing
+from pyconsul_agent.env.descriptors import raise_limit
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.loops import loop_factory
+from pyconsul_agent.env.signals import on_signals
+from pyconsul_agent.proxy.config import EVERY_ADDRESS, ProxyConfig
+from pyconsul_agent.proxy.running import RETRY_S, Proxy, registered_config
+
+DRAIN_S = 5.0
+TTL_S = 30.0
+START_ATTEMPTS_MAX = 30
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """Either `config` or `proxy_id`. With `register_as`, an ID, the proxy registers its public listener."""
+
+    config: ProxyConfig | None = None
+    register_as: str = ""
+    proxy_id: str = ""
+    datacenter: str = ""
+
+
+def run(connection: Connection, options: Options, log: Log) -> None:
+    """Until SIGINT or SIGTERM. Raises ConsulError when it cannot start."""
+    raise_limit()
+    handler, level = _Forwarded(log), LOG.level
+    LOG.addHandler(handler)
+    LOG.setLevel(logging.DEBUG)
+    try:
+        with asyncio.Runner(loop_factory=loop_factory()) as runner:
+            runner.run(_main(connection, options, log))
+    finally:
+        LOG.removeHandler(handler)
+        LOG.setLevel(level)
+
+
+async def _main(connection: Connection, options: Options, log: Log) -> None:
+    signals = asyncio.Semaphore(0)
+    undo = on_signals(lambda word: None if word == "hangup" else signals.release())
+    try:
+        async with Consul.of(connection) as consul, Proxy(Caller(consul), log) as proxy:
+            await _first(_serve(proxy, Caller(consul), options, log), signals.acquire())
+            proxy.listeners.remove_all()
+            if proxy.listeners.connections:
+                log.info("Waiting for connections to end", count=proxy.listeners.connections, at_most=f"{DRAIN_S:g}s")
+            await _first(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_S))
+    finally:
+        undo()
+
+
+async def _serve(proxy: Proxy, caller: Caller, options: Options, log: Log) -> None:
+    config = options.config or (await registered_config(caller, options.proxy_id, options.datacenter))[0]
+    for left in reversed(range(START_ATTEMPTS_MAX)):
+        try:
+            await proxy.apply(config)
+            break
+        except APIError as error:
+            if not left or not is_passing(error) or "Connect must be enabled" in str(error):
+                raise
+            log.warn("Waiting for the CA", error=str(error))
+            await asyncio.sleep(RETRY_S)
+    async with _registration(caller, config, options.register_as) if options.register_as else contextlib.nullcontext():
+        log.info("Proxy loaded config and ready to serve")
+        if options.proxy_id:
+            await proxy.follow(options.proxy_id, options.datacenter)
+        else:
+            await asyncio.Event().wait()
+
+
+def _registration(caller: Caller, config: ProxyConfig, proxy_id: str) -> Registration:
+    (bind,) = (listener.bind for listener in config.listeners if isinstance(listener.target, LocalService))
+    definition = {
+        "Kind": "connect-proxy", "ID": proxy_id, "Name": f"{config.service}-proxy", "Port": bind[1],
+        "Address": "" if bind[0] in (EVERY_ADDRESS, "::") else bind[0],
+        "Proxy": {"DestinationServiceName": config.service},
+    }  # fmt: skip
+    return Registration(caller, definition, TTL_S)
+
+
+async def _first(*works: Coroutine[Any, Any, Any]) -> None:
+    """Until one has ended; the others are cancelled and awaited."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    for task in done:
+        task.result()
+
+
+class _Forwarded(logging.Handler):
+    """Puts the client library's records into the proxy's log."""
+
+    def __init__(self, log: Log) -> None:
+        super().__init__()
+        self._log = log
+
+    def emit(self, record: logging.LogRecord) -> None:
+        levels = {logging.DEBUG: self._log.debug, logging.INFO: self._log.info, logging.WARNING: self._log.warn}
+        levels.get(record.levelno, self._log.error)(record.getMessage())

@@ -1,0 +1,119 @@
+"""A running proxy: keeps its credentials and listeners as a configuration wants them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Self
+
+from pyconsul_agent.api.connect.contexts import ServiceContext
+from pyconsul_agent.api.connect.credentials import Credentials
+from pyconsul_agent.api.connect.listeners import Listeners
+from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
+from pyconsul_agent.api.connect.sockets import Address, shown
+from pyconsul_agent.api.transport import NOT_FOUND, Caller, escaped
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import ConfigError, ConsulError, NetError
+from pyconsul_agent.proxy.config import Listener, ProxyConfig, from_registration
+
+RETRY_S = 1.0
+PAUSE_S = 0.05
+
+
+class NotRegistered(ConfigError):
+    """The agent has no service of the proxy's ID."""
+
+
+class Proxy:
+    """`async with Proxy(...) as proxy`, then `apply`. Open connections outlive every change."""
+
+    def __init__(self, caller: Caller, log: Log) -> None:
+        self._caller = caller
+        self._log = log
+        self.listeners = Listeners()
+        self.credentials: Credentials | None = None
+        self._service = ""
+        self._open: dict[Address, Listener] = {}
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.listeners.close()
+        if self.credentials is not None:
+            await self.credentials.stop()
+
+    async def apply(self, config: ProxyConfig) -> None:
+        """Raises ConsulError; a listener that cannot be opened does not hold back the others."""
+        credentials = await self._credentials_of(config.service)
+        self._close_others(config.listeners)
+        failures = []
+        for listener in config.listeners:
+            if self._open.get(listener.bind) == listener:
+                continue
+            route = self._route(credentials, listener.target)
+            if listener.bind in self._open:
+                self.listeners.routes[listener.bind] = route
+                self._log.info("Changed listener", listener=listener.name, bind_addr=shown(listener.bind))
+            else:
+                try:
+                    await self.listeners.add(listener.bind, route, listener.mode)
+                except NetError as error:
+                    failures.append(str(error))
+                    continue
+                self._log.info("Starting listener", listener=listener.name, bind_addr=shown(listener.bind))
+            self._open[listener.bind] = listener
+        if failures:
+            raise NetError("; ".join(failures))
+
+    async def follow(self, proxy_id: str, datacenter: str = "") -> None:
+        """Apply every change of a registration, until cancelled. What fails is tried again."""
+        known = logged = ""
+        while True:
+            try:
+                config, known = await registered_config(self._caller, proxy_id, datacenter, known)
+                await self.apply(config)
+                logged = ""
+            except ConsulError as error:
+                if isinstance(error, NotRegistered):
+                    self._close_others(())
+                if str(error) != logged:
+                    self._log.error("Cannot apply the registration", error=str(error))
+                known, logged = "", str(error)
+            await asyncio.sleep(PAUSE_S if known else RETRY_S)
+
+    async def _credentials_of(self, service: str) -> Credentials:
+        if self.credentials is None or service != self._service:
+            self._close_others(())
+            old, self.credentials = self.credentials, None
+            if old is not None:
+                await old.stop()
+            new = Credentials(self._caller, service)
+            await new.start()
+            self.credentials, self._service = new, service
+            self._log.info("Parsed TLS identity", uri=new.leaf.value.identity.uri)
+        return self.credentials
+
+    def _close_others(self, wanted: tuple[Listener, ...]) -> None:
+        kept = {(listener.bind, listener.mode) for listener in wanted}
+        for bind, listener in list(self._open.items()):
+            if (bind, listener.mode) not in kept:
+                self.listeners.remove(bind)
+                del self._open[bind]
+                self._log.info("Stopped listener", listener=listener.name, bind_addr=shown(bind))
+
+    def _route(self, credentials: Credentials, target: LocalService | Upstream) -> Inbound | Outbound:
+        if isinstance(target, LocalService):
+            return Inbound(ServiceContext(credentials, server_side=True), target)
+        context = ServiceContext(credentials, server_side=False)
+        return Outbound(context, target, self._caller, credentials.leaf.value.identity)
+
+
+async def registered_config(
+    caller: Caller, proxy_id: str, datacenter: str = "", known: str = ""
+) -> tuple[ProxyConfig, str]:
+    """The configuration and its hash; waits for another hash than `known`. Raises ConsulError."""
+    reply = await caller.get(f"/v1/agent/service/{escaped(proxy_id)}", {"hash": known, "wait": "60s"} if known else {})
+    if reply.status == NOT_FOUND:
+        raise NotRegistered(f'no service with the ID "{proxy_id}" is registered with the agent')
+    service = reply.json()
+    return from_registration(service, datacenter), service.get("ContentHash", "")

@@ -1,0 +1,164 @@
+"""Connections through an upstream's listener and a public one: bytes, ends, back pressure, timeouts."""
+
+import asyncio
+import contextlib
+import errno
+import random
+import socket
+
+import pytest
+
+from pyconsul_agent.api.connect import listeners, routes
+from pyconsul_agent.api.connect.contexts import ServiceContext
+from pyconsul_agent.api.connect.routes import LocalService, Upstream
+from pyconsul_agent.api.transport import Caller
+from pyconsul_agent.proxy.config import Listener, ProxyConfig
+from pyconsul_agent.proxy.running import Proxy
+from testbed.addresses import own
+from testbed.loops import run_async
+from testbed.mesh import PATIENCE_S, ScriptedAgent, connected, echo, echoes, eventually, log_into, serving
+
+HOST = own("127.0.228.1")
+PUBLIC, UPSTREAM, CLOSED = (HOST, 21000), (HOST, 9191), (HOST, 1)
+
+
+@contextlib.asynccontextmanager
+async def proxied(handler=echo, *, upstream="db", timeout_s=PATIENCE_S):
+    """A proxy that is its own upstream. In the end it must have no connection left."""
+    agent = ScriptedAgent()
+    agent.instances = [PUBLIC]
+    async with serving(HOST, handler) as local, Proxy(Caller(agent), log_into([])) as proxy:
+        inbound = Listener(PUBLIC, LocalService(local, PATIENCE_S, timeout_s))
+        outbound = Listener(UPSTREAM, Upstream(upstream, connect_timeout_s=timeout_s))
+        await proxy.apply(ProxyConfig("db", (inbound, outbound)))
+        yield agent, proxy
+        await eventually(lambda: proxy.listeners.connections, 0)
+
+
+@pytest.mark.parametrize("uvloop", [False, True])
+def test_connections_keep_their_own_bytes_beside_ones_that_fail(uvloop, monkeypatch):
+    async def good(seed):
+        data = random.Random(seed).randbytes(seed**5)
+        async with connected(UPSTREAM) as (reader, writer):
+            writer.write(data)
+            writer.write_eof()
+            assert await reader.read() == data
+
+    async def damaged(context):
+        async with connected(PUBLIC, ssl=context, server_hostname="db.service.consul") as (reader, writer):
+            writer.write(b"!")
+            await reader.readexactly(1)
+            with writer.get_extra_info("socket").dup() as raw:
+                raw.send(b"\x17\x03\x03\x00\x20" + bytes(5000))
+            with contextlib.suppress(ConnectionError):
+                assert await reader.read() == b""
+        assert not await echoes(PUBLIC, b"GET / HTTP/1.1\r\n" * 100)
+
+    async def main():
+        async with proxied() as (agent, proxy):
+            context = ServiceContext(proxy.credentials, server_side=False)
+            await asyncio.gather(*map(good, range(20)), *(damaged(context) for _ in range(5)))
+            assert agent.lookups == 1
+
+    monkeypatch.setattr(routes, "INSTANCES_KEPT_S", PATIENCE_S)
+    run_async(main(), uvloop=uvloop)
+
+
+async def test_the_application_may_speak_and_end_first_and_still_receives():
+    received = []
+
+    async def greet(reader, writer):
+        writer.write(b"hello")
+        writer.write_eof()
+        received.append(len(await reader.read()))
+
+    async with proxied(greet), connected(UPSTREAM) as (reader, writer):
+        assert await reader.read() == b"hello"
+        writer.write(bytes(100_000))
+        writer.write_eof()
+        await eventually(lambda: received, [100_000])
+
+
+async def test_an_application_that_does_not_read_stops_the_sender_and_loses_nothing():
+    go = asyncio.Event()
+
+    async def count(reader, writer):
+        writer.write(b"!")
+        await go.wait()
+        writer.write(b"%d" % len(await reader.read()))
+
+    async with proxied(count), connected(UPSTREAM) as (reader, writer):
+        await reader.readexactly(1)
+        sent = 0
+        for _ in range(4000):  # turns of the loop, enough for 1,000 MiB
+            if not writer.transport.get_write_buffer_size():
+                writer.write(bytes(1 << 18))
+                sent += 1 << 18
+            await asyncio.sleep(0)
+        assert sent < 128 << 20, "only the kernel's buffers fill"
+        go.set()
+        writer.write_eof()
+        assert int(await reader.read()) == sent
+
+
+async def test_a_caller_that_vanishes_ends_an_endless_answer():
+    async def endless(reader, writer):
+        while True:
+            writer.write(bytes(1 << 16))
+            await writer.drain()
+
+    async with proxied(endless) as (_, proxy):
+        async with connected(UPSTREAM) as (reader, _):
+            await reader.readexactly(1)
+            assert proxy.listeners.connections == 2
+        await eventually(lambda: proxy.listeners.connections, 0)
+
+
+async def test_a_denied_caller_never_reaches_the_application(caplog):
+    reached = []
+
+    async def note(reader, writer):
+        reached.append(writer)
+
+    async with proxied(note) as (agent, _):
+        await agent.change(default={"Authorized": False, "Reason": "by default"})
+        assert not await echoes(UPSTREAM)
+    assert not reached and 'denied: service=db source=db reason="by default"' in caplog.text
+
+
+async def test_an_instance_with_another_identity_is_not_used(caplog):
+    async with proxied(upstream="api"):
+        assert not await echoes(UPSTREAM)
+    assert "peer certificate mismatch" in caplog.text
+
+
+async def test_instances_that_are_down_are_passed_over(caplog):
+    async with proxied() as (agent, _):
+        agent.instances = []
+        assert not await echoes(UPSTREAM) and "no healthy instances found" in caplog.text
+        agent.instances = [CLOSED, PUBLIC, (HOST, 70000)]
+        assert all([await echoes(UPSTREAM) for _ in range(8)])
+
+
+async def test_silent_peers_time_out_and_tcp_checks_are_not_logged(caplog):
+    async with proxied(timeout_s=0.05) as (agent, _):
+        with socket.create_server((HOST, 0)) as silent:
+            agent.instances = [silent.getsockname()]
+            socket.create_connection(PUBLIC).close()
+            for address in (PUBLIC, UPSTREAM):
+                async with connected(address) as (reader, _):
+                    assert await reader.read() == b""
+    assert [each.message.rpartition(": ")[2] for each in caplog.records if each.name != "asyncio"] == [
+        "i/o timeout"
+    ] * 2
+
+
+async def test_callers_wait_while_descriptors_are_short(monkeypatch, caplog):
+    def check_room():
+        if "too many open files" not in caplog.text:
+            raise OSError(errno.EMFILE, "")
+
+    monkeypatch.setattr(listeners, "check_room", check_room)
+    monkeypatch.setattr(listeners, "ACCEPT_PAUSE_S", 0)
+    async with proxied():
+        assert await echoes(UPSTREAM) and "too many open files" in caplog.text
