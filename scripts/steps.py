@@ -85,6 +85,8 @@ STEPS = (
     Step("acl_rollout", long="python -m conformance.acl_rollout", lane=3),
     Step("simulation_tls", short=f"{SIMULATE} --tls --seeds 2", long=f"{SIMULATE} --tls --seeds 100", lane=3),
     Step("torture_tls", short="scripts/torture --seconds 40 --seed 9 --tls", lane=2),
+    Step("proxy_peer", short="python -m conformance.proxy_peer", lane=3),
+    Step("root_rotation", long="python -m conformance.root_rotation", lane=3),
     Step("dns_golden", short="python -m conformance.dns_golden"),
     Step("cli_golden", short="python -m conformance.cli"),
     Step("resolvers", short="python -m conformance.resolvers"),
