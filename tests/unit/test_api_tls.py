@@ -14,7 +14,7 @@ from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.transport import Caller, Reply
 from pyconsul_agent.env.pem import certificates, load_pair
 from testbed.loops import run_async
-from testbed.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, serving, uri_of
+from testbed.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, eventually, serving, uri_of
 
 
 @pytest.fixture
@@ -197,6 +197,21 @@ async def test_the_last_intentions_hold_while_servers_are_away(agent, db):
     shake(holder(agent.roots[0], uri_of("web")), db.server_context())
     with pytest.raises(PeerRefused, match="denied"):
         shake(holder(agent.roots[0], uri_of("api")), db.server_context())
+
+
+async def test_an_outage_is_logged_once_though_the_cache_answers_between_failures(agent, caplog):
+    send, failed = agent.send, []
+
+    async def without_servers(method, target, body):
+        if "roots" in target and "index=" in target:
+            failed.append(target)
+            return Reply(500, 0, b"No known Consul servers")
+        return await send(method, target, body)
+
+    agent.send = without_servers
+    async with ServiceTLS(Caller(agent), "db"):
+        await eventually(lambda: len(failed) > 3)
+    assert caplog.text.count("No known Consul servers") == 1
 
 
 async def test_a_silent_agent_ends_handshakes(db, monkeypatch):

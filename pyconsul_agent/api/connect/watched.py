@@ -54,8 +54,11 @@ class Watched(Generic[T]):
         try:
             while True:
                 try:
+                    is_blocking = self._index > 0
                     await self.load()
-                    pause_s, logged = PAUSE_S, ""
+                    if is_blocking:  # an agent without servers answers other queries from its cache
+                        pause_s, logged = PAUSE_S, ""
+                    await asyncio.sleep(PAUSE_S)
                 except ConsulError as error:
                     if isinstance(error, APIError) and error.status >= 500:
                         self.answered_at = time.monotonic()
@@ -64,6 +67,6 @@ class Watched(Generic[T]):
                     if str(error) != logged:
                         LOG.warning("the watch of %s waits for Consul: %s", self._path, error)
                     pause_s, logged = min(2 * pause_s, PAUSE_S_MAX), str(error)
-                await asyncio.sleep(pause_s)
+                    await asyncio.sleep(pause_s)
         finally:
             self.failure = "stopped"
