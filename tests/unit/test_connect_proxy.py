@@ -138,6 +138,8 @@ async def test_the_connector_sends_nothing_in_clear(consul):
         async with session:
             with pytest.raises(aiohttp.InvalidURL, match="needs https"):
                 await session.get("http://db.service.consul/")
+            with pytest.raises(ValueError, match="would replace mutual TLS"):
+                await session.get("https://db.service.consul/", ssl=False)
 
 
 @pytest.mark.slow

@@ -98,4 +98,6 @@ class _MutualConnector(aiohttp.TCPConnector):
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
         if not req.is_ssl():
             raise aiohttp.InvalidURL(req.url, "mutual TLS needs https://")
+        if req.ssl is not True:
+            raise ValueError("`ssl=` of a request would replace mutual TLS")
         return await super().connect(req, *arguments, **options)
