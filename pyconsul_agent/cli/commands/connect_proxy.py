@@ -128,7 +128,7 @@ PROXY = Command(
     "services on local ports. The token needs service:write for the service.\n\n"
     "    $ consul connect proxy -sidecar-for web\n"
     "    $ consul connect proxy -service web -upstream db:9191\n"
-    "    $ consul connect proxy -service db -listen :8443 -service-addr :5432 -register",
+    "    $ consul connect proxy -service db -listen :8443 -service-addr :5432",
     run,
     (
         Flag("sidecar-for", "string", "ID of the local service whose one registered proxy this is. Also from "
