@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import dataclass
 
 from pyconsul_agent.env.base import Net, open_stream
@@ -38,26 +39,44 @@ async def request(
     *,
     timeout_s: float = 10.0,
     token: str = "",
+    keep_alive: bool = False,
 ) -> Answer:
-    """Ask, and read to the end. Raises NoAnswer."""
-    head = f"{method} {path} HTTP/1.1\r\nHost: {address[0]}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n"
-    head += f"X-Consul-Token: {token}\r\n\r\n" if token else "\r\n"
+    """Ask, and read the answer. Raises NoAnswer."""
+    message = encode(address[0], method, path, body, token=token, keep_alive=keep_alive)
     sent = False
     writer: asyncio.StreamWriter | None = None
     try:
         async with timeout(timeout_s):
             reader, writer = await open_stream(net, *address, timeout_s=timeout_s)
             sent = True
-            writer.write(head.encode() + body)
-            data = await reader.read(RESPONSE_BYTES_MAX)
-            while part := await reader.read(RESPONSE_BYTES_MAX):
-                data += part
-        return parse(data)
+            writer.write(message)
+            return await read_answer(reader)
     except (NetError, OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise NoAnswer(repr(error), sent=sent) from error
     finally:
         if writer is not None:
             writer.transport.abort()
+
+
+def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str = "", keep_alive: bool = False) -> bytes:
+    """A request. Agents take their fast path only with `keep_alive`."""
+    head = f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n"
+    head += "" if keep_alive else "Connection: close\r\n"
+    head += "" if keep_alive and method == "GET" and not body else f"Content-Length: {len(body)}\r\n"
+    head += f"X-Consul-Token: {token}\r\n\r\n" if token else "\r\n"
+    return head.encode() + body
+
+
+async def read_answer(reader: asyncio.StreamReader) -> Answer:
+    """The only response that is due, up to the end of the connection if it says so. Raises ValueError, as `parse`."""
+    data = b""
+    while part := await reader.read(RESPONSE_BYTES_MAX):
+        data += part
+        with contextlib.suppress(ValueError):  # not whole yet
+            answer = parse(data)
+            if answer.headers.get("connection") != "close":
+                return answer
+    return parse(data)
 
 
 def parse(data: bytes) -> Answer:

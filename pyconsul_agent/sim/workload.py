@@ -22,6 +22,8 @@ from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
 MODES = ("default", "consistent", "stale")
 SESSION_TTL_S = 10
 WATCH_S = 2
+GENERAL_EVERY = 5
+"""Every so many requests asks to close its connection, and so takes the general path; others may take the fast one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,8 +124,9 @@ class Workload:
         self.history.operations.append(operation)
         try:
             answer = await request(
-                self._env.net, (node.ip, HTTP_PORT), method, path, body, timeout_s=self._options.timeout_s
-            )
+                self._env.net, (node.ip, HTTP_PORT), method, path, body,
+                timeout_s=self._options.timeout_s, keep_alive=operation.number % GENERAL_EVERY != 0,
+            )  # fmt: skip
         except NoAnswer as error:
             operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
             answer = None

@@ -7,12 +7,11 @@ import json
 from typing import Any
 
 from pyconsul_agent.sim.http_client import Answer as Parsed
-from pyconsul_agent.sim.http_client import NoAnswer, parse
+from pyconsul_agent.sim.http_client import NoAnswer, encode, read_answer
 
 __all__ = ["Answer", "NoAnswer", "ask"]
 HTTP_PORT = 8500
 CONNECT_S = 3.0
-READ_BYTES = 1 << 20
 
 
 class Answer:
@@ -33,7 +32,6 @@ class Answer:
 
 async def ask(ip: str, method: str, path: str, body: bytes = b"", *, timeout_s: float = 10.0) -> Answer:
     """Raises NoAnswer, which says whether the request may have arrived."""
-    head = f"{method} {path} HTTP/1.1\r\nHost: {ip}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
     sent = False
     writer: asyncio.StreamWriter | None = None
     try:
@@ -41,11 +39,8 @@ async def ask(ip: str, method: str, path: str, body: bytes = b"", *, timeout_s: 
             async with asyncio.timeout(CONNECT_S):
                 reader, writer = await asyncio.open_connection(ip, HTTP_PORT)
             sent = True
-            writer.write(head.encode() + body)
-            data = bytearray()
-            while part := await reader.read(READ_BYTES):
-                data += part
-        return Answer(parse(bytes(data)))
+            writer.write(encode(ip, method, path, body, keep_alive=True))
+            return Answer(await read_answer(reader))
     except (OSError, ValueError) as error:  # a TimeoutError is an OSError
         raise NoAnswer(repr(error), sent=sent) from error
     finally:
