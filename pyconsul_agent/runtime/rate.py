@@ -12,6 +12,11 @@ class TokenBucket:
         self._tokens = float(self._burst)
         self._filled = now
 
+    @property
+    def unlimited(self) -> bool:
+        """Whether there is always a token."""
+        return self._rate < 0
+
     def take(self, now: float) -> bool:
         """Take one token; False if there is none."""
         if self._rate < 0:

@@ -13,13 +13,14 @@ The texts of errors are protocol: clients of every version match on them.
 from __future__ import annotations
 
 import enum
+import re
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Generic, TypeVar
 
 import msgpack
 
-from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.msgpack import decode, encode
 
@@ -33,6 +34,11 @@ HEADER_BYTES_MAX = 256 * 1024
 
 EMPTY_BODY = b"\x80"
 """An empty map: the request of `Status.Ping`, the reply of methods without one, and the body of every error."""
+
+UNSIGNED = rb"[\x00-\x7f]|\xcc.|\xcd..|\xce.{4}|\xcf.{8}"
+"""A pattern for msgpack's unsigned integers."""
+_REQUEST = re.compile(rb"\x82\xa3Seq(?:%b)\xadServiceMethod[\xa0-\xbf]" % UNSIGNED, re.DOTALL)
+SHORT_BYTES_MAX = 64 * 1024
 
 
 class FirstByte(enum.IntEnum):
@@ -82,7 +88,26 @@ def encode_error(header: RequestHeader, text: str) -> bytes:
     return encode(ResponseHeader(text or "unknown error", header.seq, header.method)) + EMPTY_BODY
 
 
+def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
+    """The fields that an answer echoes, the method's name, and what follows; None for an unusual header."""
+    found = _REQUEST.match(data)
+    if found is None:
+        return None
+    begin = found.end()
+    end = begin + data[begin - 1] - 0xA0
+    return data[1:end], data[begin:end].decode("latin-1"), data[end:]
+
+
+def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
+    """As `encode_response` or `encode_error`, for a request's header without its first byte."""
+    if isinstance(outcome, bytes):
+        return b"\x83\xa5Error\xa0%b%b" % (echoed, outcome)
+    return b"\x83\xa5Error%b%b%b" % (encode(str(outcome) or "unknown error"), echoed, EMPTY_BODY)
+
+
 def _number(seq: int) -> bytes:
+    if 2**16 <= seq < 2**32:
+        return b"\xce" + seq.to_bytes(4, "big")
     return bytes((seq,)) if 0 <= seq < 128 else encode(seq)
 
 
@@ -96,6 +121,30 @@ def _name(method: str) -> bytes:
 
 
 _known_name = lru_cache(maxsize=NAMES_MAX)(_name)
+
+
+class ValueScanner:
+    """Tells whether short bytes are exactly one msgpack value, with one unpacker for all of them."""
+
+    def __init__(self) -> None:
+        self._unpacker: msgpack.Unpacker | None = None
+
+    def is_whole(self, data: bytes) -> bool:
+        """False also above SHORT_BYTES_MAX."""
+        if len(data) > SHORT_BYTES_MAX:
+            return False
+        unpacker, self._unpacker = self._unpacker, None
+        if unpacker is None:
+            unpacker = msgpack.Unpacker(read_size=1024)
+        end = unpacker.tell() + len(data)
+        try:
+            unpacker.feed(data)
+            unpacker.skip()
+        except (ValueError, msgpack.UnpackException):
+            return False
+        if unpacker.tell() == end:
+            self._unpacker = unpacker
+        return self._unpacker is not None
 
 
 class MessageReader(Generic[HeaderT]):

@@ -178,6 +178,11 @@ class Session:
         stream = self._streams.get(number)
         return 0 if stream is None else stream.queued
 
+    def congested(self, number: int) -> bool:
+        """Whether more is queued than the next frame can take."""
+        stream = self._streams.get(number)
+        return stream is not None and (stream.queued > stream.send_window or stream.queued > CHUNK_BYTES)
+
     def consume(self, number: int, count: int) -> None:
         """Say that `count` received bytes were used up, which opens the window for more."""
         stream = self._streams.get(number)

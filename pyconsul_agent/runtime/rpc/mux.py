@@ -50,6 +50,8 @@ class MuxStream:
         self._changed = asyncio.Event()
         self.on_lost: Callable[[], object] | None = None
         """Called once when the stream or its session breaks."""
+        self.tap: Callable[[bytes], None] | None = None
+        """Set on an idle stream, it is given what comes in place of `read`; no bytes when nothing more will come."""
 
     @property
     def broken(self) -> str | None:
@@ -60,6 +62,11 @@ class MuxStream:
     def idle(self) -> bool:
         """Whether nothing was received that was not read, and the peer has not finished."""
         return not self._pieces and not self._finished and self._error is None
+
+    @property
+    def congested(self) -> bool:
+        """Whether a writer should wait in `drain` before it writes more."""
+        return self._connection.session.congested(self.number)
 
     async def read(self) -> bytes:
         """What has come, waiting for at least a byte; nothing at the peer's FIN. Raises ConnectionLost."""
@@ -110,6 +117,10 @@ class MuxStream:
     # called by the connection
     def on_data(self, data: bytes) -> None:
         """Keep received bytes for `read`."""
+        if self.tap is not None:
+            self._connection.session.consume(self.number, len(data))
+            self.tap(data)
+            return
         self._pieces.append(data)
         self._changed.set()
 
@@ -117,6 +128,8 @@ class MuxStream:
         """The peer sends no more."""
         self._finished = True
         self._changed.set()
+        if self.tap is not None:
+            self.tap(b"")
 
     def on_changed(self) -> None:
         """Wake whoever waits."""
@@ -129,6 +142,8 @@ class MuxStream:
             self._changed.set()
             if self.on_lost is not None:
                 self.on_lost()
+            if self.tap is not None:
+                self.tap(b"")
 
 
 class MuxConnection:
@@ -162,9 +177,14 @@ class MuxConnection:
                 raise ConnectionLost(self.session.ended or "remote end is not accepting connections")
             self._acked.clear()
             await self._acked.wait()
+        stream = self.open_now(first)
+        self.wake()
+        return stream
+
+    def open_now(self, first: bytes) -> MuxStream:
+        """As `open`, while `session.can_open`; the bytes leave with the next `wake`."""
         stream = MuxStream(self, self.session.open(first, self._clock.monotonic()))
         self._streams[stream.number] = stream
-        self.wake()
         self._wake.set()  # there may be an earlier deadline
         return stream
 
@@ -176,9 +196,10 @@ class MuxConnection:
     def wake(self) -> None:
         """Send what there is to send: at once, or with the rest of this turn of the loop if it sent something before.
 
-        One caller after the other gets the shortest way; of many at once, most share a system call.
+        One caller after the other gets the shortest way; of many at once, most share a system call. What is
+        written while events are told leaves after the last of them.
         """
-        if not self._sent_in_turn and self.session.has_output:
+        if not self._dispatching and not self._sent_in_turn and self.session.has_output:
             self._sent_in_turn = True
             asyncio.get_running_loop().call_soon(self._turn_over)
             self._flush()
@@ -302,19 +323,19 @@ class MuxConnection:
     def _tell(self, events: list[yamux_frames.Event]) -> None:
         for event in events:
             match event:
-                case yamux_frames.StreamData(number, data):
-                    if (stream := self._streams.get(number)) is not None:
-                        stream.on_data(data)
+                case yamux_frames.StreamData():
+                    if (stream := self._streams.get(event.stream)) is not None:
+                        stream.on_data(event.data)
                     else:
-                        self.session.consume(number, len(data))
+                        self.session.consume(event.stream, len(event.data))
+                case yamux_frames.StreamDrained():
+                    if (stream := self._streams.get(event.stream)) is not None:
+                        stream.on_changed()
                 case yamux_frames.StreamOpened(number):
                     self._on_opened(number)
                 case yamux_frames.StreamFinished(number):
                     if (stream := self._streams.get(number)) is not None:
                         stream.on_finished()
-                case yamux_frames.StreamDrained(number):
-                    if (stream := self._streams.get(number)) is not None:
-                        stream.on_changed()
                 case yamux_frames.StreamReset(number):
                     if (stream := self._streams.pop(number, None)) is not None:
                         stream.on_broken("stream reset")

@@ -12,14 +12,14 @@ from typing import TypeVar
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, MuxStream
+from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
+from pyconsul_agent.runtime.rpc.session import Done, ServerSession
 from pyconsul_agent.runtime.tasks import TaskOwner
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
+from pyconsul_agent.wire.netrpc import FirstByte
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -31,7 +31,6 @@ IDLE_STREAMS_ON_SERVER = 64
 REAP_INTERVAL_S = 10.0
 CALL_TIMEOUT_S = 700.0
 """Longer than the longest blocking query with its jitter and hold time; only a broken server exceeds it."""
-IN_FLIGHT_PER_SERVER_MAX = 8192
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +71,8 @@ class RPCPool:
         self._call_timeout_s = call_timeout_s
         self.prompt_timeout_s = 0.0
         """If positive, how long a `call` may take that is no blocking query."""
-        self._sessions: dict[ServerAddress, _Session] = {}
-        self._dials: dict[ServerAddress, asyncio.Future[_Session]] = {}
+        self._sessions: dict[ServerAddress, ServerSession] = {}
+        self._dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
         self._tasks = TaskOwner(log)
         self._reaping = False
         self._sequence = 0
@@ -103,6 +102,17 @@ class RPCPool:
             raise RPCError(netrpc.call_failed(header.error))
         return reply
 
+    def open_session(self, server: ServerAddress) -> ServerSession | None:
+        """The session to `server`, unless it would have to be dialed."""
+        session = self._sessions.get(server)
+        return session if session is not None and session.usable else None
+
+    def begin(self, session: ServerSession, method_name: str, body: bytes, done: Done) -> bool:
+        """As `call_raw` for what does not block, without a task; see `ServerSession.begin`."""
+        self._sequence += 1
+        timeout_s = self.prompt_timeout_s if self.prompt_timeout_s > 0 else self._call_timeout_s
+        return session.begin(netrpc.encode_request(self._sequence, method_name, b""), body, timeout_s, done)
+
     def forget(self, server: ServerAddress) -> None:
         """Drop the session to a server that left."""
         session = self._sessions.pop(server, None)
@@ -125,12 +135,11 @@ class RPCPool:
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
-    async def _session(self, server: ServerAddress) -> _Session:
+    async def _session(self, server: ServerAddress) -> ServerSession:
         """The session to `server`; callers that come while it is dialed share the dial."""
         if self._closed:
             raise RPCError(netrpc.dial_failed("rpc error: conn pool is shut down"))
-        session = self._sessions.get(server)
-        if session is not None and session.usable:
+        if (session := self.open_session(server)) is not None:
             return session
         dial = self._dials.get(server)
         if dial is None:
@@ -143,16 +152,16 @@ class RPCPool:
         except NetError as error:
             raise RPCError(netrpc.dial_failed(str(error))) from error
 
-    async def _dial(self, server: ServerAddress, dial: asyncio.Future[_Session]) -> None:
+    async def _dial(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
         try:
             reader, writer = await self._dialer.open(
                 FirstByte.YAMUX, server.host, server.port, datacenter=server.datacenter, kind=DirectReader
             )
             connection = MuxConnection(reader, writer, is_client=True, clock=self._clock)
-            session = _Session(connection, self._clock, self._idle_streams_max)
+            session = ServerSession(connection, self._clock, self._idle_streams_max)
             self._sessions[server] = session
             task = self._tasks.start_task(self._run(server, session), f"session {server}")
-            task.add_done_callback(lambda _: connection.abort())
+            task.add_done_callback(lambda _: session.abort())
             if not self._reaping:
                 self._reaping = True
                 self._tasks.start(self._reap(), "reap sessions")
@@ -160,13 +169,13 @@ class RPCPool:
         except NetError as error:
             dial.set_exception(error)
 
-    def _dialed(self, server: ServerAddress, dial: asyncio.Future[_Session]) -> None:
+    def _dialed(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
         """In a callback, since a task that is cancelled before it ran never reaches its `finally`."""
         del self._dials[server]
         if not dial.done():
             dial.set_exception(ConnectionLost("conn pool is shut down"))
 
-    async def _run(self, server: ServerAddress, session: _Session) -> None:
+    async def _run(self, server: ServerAddress, session: ServerSession) -> None:
         try:
             reason = await session.connection.run()
             self._log.debug("RPC session over", server=str(server), reason=reason)
@@ -181,84 +190,3 @@ class RPCPool:
             for server, session in list(self._sessions.items()):
                 if not session.in_flight and now - session.last_used >= self._idle_s:
                     self.forget(server)
-
-
-class _Session:
-    """A connection to one server and its idle streams, the last used on top."""
-
-    def __init__(self, connection: MuxConnection, clock: Clock, idle_streams_max: int) -> None:
-        self.connection = connection
-        self.in_flight = 0
-        self._retired = False
-        self._clock = clock
-        self.last_used = clock.monotonic()
-        self._idle_streams_max = idle_streams_max
-        self._idle: list[MuxStream] = []
-
-    @property
-    def usable(self) -> bool:
-        """Whether calls may be made on it."""
-        return not self._retired and self.connection.session.accepts_new_streams
-
-    async def exchange(self, request: bytes, timeout_s: float) -> tuple[ResponseHeader, bytes]:
-        """Send a request and wait for its answer. Raises RPCError."""
-        if self.in_flight >= IN_FLIGHT_PER_SERVER_MAX:
-            raise RPCError(netrpc.stream_failed("too many calls in flight"))
-        self.in_flight += 1
-        try:
-            stream = await self._begin(request)
-            return await self._finish(stream, timeout_s)
-        finally:
-            self.in_flight -= 1
-            if self._retired and not self.in_flight:
-                self.connection.end()
-            self.last_used = self._clock.monotonic()
-
-    async def _begin(self, request: bytes) -> MuxStream:
-        while self._idle:
-            stream = self._idle.pop()
-            if stream.idle:
-                stream.write(request)
-                return stream
-            stream.finish()
-        try:
-            return await self.connection.open(request)
-        except ConnectionLost as error:
-            raise RPCError(netrpc.stream_failed(str(error))) from error
-
-    async def _finish(self, stream: MuxStream, timeout_s: float) -> tuple[ResponseHeader, bytes]:
-        answered = False
-        try:
-            async with timeout(timeout_s):
-                header, body = await self._read(stream)
-            answered = True
-        except TimeoutError:
-            raise RPCError(netrpc.call_failed("i/o timeout")) from None
-        except ConnectionLost:
-            # compat: however the connection broke, the original says EOF and dials again for the next call. Calls
-            # that are under way on other streams go on.
-            self._retired = True
-            raise RPCError(netrpc.call_failed(netrpc.EOF)) from None
-        except DecodeError as error:
-            self._retired = True
-            raise RPCError(netrpc.call_failed(f"malformed answer: {error.reason}")) from error
-        finally:
-            if not answered:
-                stream.reset()
-        # compat: a stream that carried an error is closed although it is sound; so the original does.
-        if header.error or len(self._idle) >= self._idle_streams_max or not stream.idle:
-            stream.finish()
-        else:
-            self._idle.append(stream)
-        return header, body
-
-    async def _read(self, stream: MuxStream) -> tuple[ResponseHeader, bytes]:
-        messages = MessageReader(ResponseHeader)
-        while (answer := messages.next()) is None:
-            data = await stream.read()
-            if not data:
-                raise ConnectionLost("EOF")
-            messages.feed(data)
-        if messages.in_message:
-            raise DecodeError("bytes left after the answer")
-        return answer

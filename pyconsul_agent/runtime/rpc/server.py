@@ -20,6 +20,7 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RaftError, RPCError
 from pyconsul_agent.runtime.rpc.accept import Accepted, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, MuxStream, close_writer
+from pyconsul_agent.runtime.rpc.plain_calls import PlainCalls, ServePlain
 from pyconsul_agent.runtime.tasks import TaskOwner
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, RequestHeader
@@ -78,6 +79,7 @@ class RPCServer:
         grpc: ConnectionHandler | None = None,
         limits: RPCLimits | None = None,
         accepted: Callable[[], None] = lambda: None,
+        plain: ServePlain | None = None,
         tls: AgentTLS | None = None,
         datacenter: str = "",
         anonymous: RPCService | None = None,
@@ -88,6 +90,7 @@ class RPCServer:
         self._clock = clock
         self._log = log
         self._service = service
+        self._plain = plain
         self._anonymous = anonymous
         self._acceptor = Acceptor(tls or AgentTLS(), log, clock, datacenter=datacenter)
         self._limits = limits or RPCLimits()
@@ -233,7 +236,7 @@ class RPCServer:
             await stream.drain(self._limits.reply_stall_s)
 
         try:
-            await self._serve_requests(self._service, stream.read, write, peer)
+            await self._serve_requests(self._service, stream.read, write, peer, stream)
         except DecodeError as error:
             self._log.error("malformed RPC message", peer=text, error=str(error))
         except TimeoutError:
@@ -255,21 +258,22 @@ class RPCServer:
         read: Callable[[], Awaitable[bytes]],
         write: Callable[[bytes], Awaitable[None]],
         peer: Address,
+        stream: MuxStream | None = None,
     ) -> None:
         """One after another, as the original does, until the caller finishes. Raises DecodeError, TimeoutError."""
         messages = MessageReader(RequestHeader, body_bytes_max=self._limits.body_bytes_max)
-        while (request := await self._next_request(messages, read)) is not None:
+        while (request := await self._next_request(messages, read, stream)) is not None:
             header, body = request
             await write(await self._answer(service, header, body, peer))
 
     async def _next_request(
-        self, messages: MessageReader[RequestHeader], read: Callable[[], Awaitable[bytes]]
+        self, messages: MessageReader[RequestHeader], read: Callable[[], Awaitable[bytes]], stream: MuxStream | None
     ) -> tuple[RequestHeader, bytes] | None:
         request = messages.next()
         if request is not None:
             return request
         if not messages.in_message:
-            data = await read()
+            data = await (read() if stream is None else self._after_plain_reads(stream))
             if not data:
                 return None
             messages.feed(data)
@@ -291,6 +295,17 @@ class RPCServer:
         finally:
             self._incomplete_bytes -= counted
         return request
+
+    async def _after_plain_reads(self, stream: MuxStream) -> bytes:
+        """As `stream.read` between two requests; plain reads are answered meanwhile."""
+        while self._plain is not None and stream.idle:
+            try:
+                if data := await PlainCalls(stream, self._plain).over:
+                    return data
+            finally:
+                stream.tap = None
+            await stream.drain(self._limits.reply_stall_s)
+        return await stream.read()
 
     async def _answer(self, service: RPCService, header: RequestHeader, body: bytes, peer: Address) -> bytes:
         try:
