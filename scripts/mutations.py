@@ -24,6 +24,7 @@ SUITES = {
         "test_server_autopilot",
         "test_server_lock_delay",
     ),
+    "reads": ("../sim/test_plain_reads_history",),
     "mark": ("test_runtime_raft_mark",),
     "gossip": (
         "test_swim_core",
@@ -115,6 +116,10 @@ MUTANTS = (
     Mutant("lease_not_asked_after_the_answer", "server/consistency.py", "return self.ready() and self.leadership.lease_valid", "return self.ready()", "server"),
     Mutant("barrier_not_asked_after_the_answer", "server/consistency.py", "return self.ready() and self.leadership.lease_valid", "return self.leadership.lease_valid", "server"),
     Mutant("own_reads_not_proven", "server/dispatch.py", "                if not self._consistency.holds:\n                    await self._consistency.confirm()\n", "", "server"),
+    Mutant("reply_kept_across_a_restore", "state/store.py", "{part: version + 1 for", "{part: version for", "reads"),
+    Mutant("row_kept_across_a_restore", "interfaces/http/server/key_reads.py", "if found is not read.shown:", "if read.shown is None or found.modify_index > read.shown.modify_index:", "reads"),
+    Mutant("shared_call_left_too_early", "runtime/rpc/shared_reads.py", "        if not self._unsent:\n", "        for session in self._pool._sessions.values():\n            for call in session._deadlines:\n                return call.done.args[2].append(answered)\n        if not self._unsent:\n", "reads"),
+    Mutant("row_answered_after_the_lease", "server/dispatch.py", "is_leader and self._consistency.holds and", "is_leader and", "reads"),
     Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_read", "is_read=True", "server"),
     # --- the driver and the disk --------------------------------------------------------------------------------
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),

@@ -49,7 +49,7 @@ from pyconsul_agent.interfaces.http.outside import Outside
 from pyconsul_agent.interfaces.http.profiles import Profiles
 from pyconsul_agent.interfaces.http.server.gate import Gate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
-from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
+from pyconsul_agent.interfaces.http.server.routes import Handler, Route, RouteTable
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
 from pyconsul_agent.interfaces.ipc import handlers as ipc
@@ -270,6 +270,7 @@ def make_pipeline(
         cache_hits=metrics.http.cache_hits,
         now=env.clock.monotonic,
         stamp=node.stamp,
+        reads=node.reads,
     )
 
 
@@ -288,7 +289,7 @@ def make_outside(options: Options, env: Env, gate: Gate | None) -> Outside:
     return Outside(make_ui(options, env), Profiles() if options.enable_debug or gate is not None else None, gate)
 
 
-def make_http(options: Options, env: Env, pipeline: Pipeline, log: Log) -> HTTPServer:
+def make_http(options: Options, env: Env, pipeline: Pipeline, plain: dict[str, Handler], log: Log) -> HTTPServer:
     """The HTTP interface."""
     return HTTPServer(
         env.user_net,
@@ -299,6 +300,7 @@ def make_http(options: Options, env: Env, pipeline: Pipeline, log: Log) -> HTTPS
         head_bytes_max=options.http_config.max_header_bytes,
         handshake_timeout_s=options.limits.https_handshake_timeout,
         timeouts=http_timeouts(options),
+        plain_handlers=plain,
     )
 
 
@@ -317,6 +319,7 @@ def make_dns(
         local=node if isinstance(node, ServerNode) else None,
         cache=cache,
         meter=metrics.parts.dns,
+        reads=node.reads,
     )
 
 

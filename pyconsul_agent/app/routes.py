@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.events import Events
+from pyconsul_agent.agent.plain_reads import SUSPENDING
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.app.metrics import Metrics
@@ -31,7 +32,7 @@ from pyconsul_agent.interfaces.http.operator import USAGE, Operator
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import Peering
 from pyconsul_agent.interfaces.http.query import PreparedQueries
-from pyconsul_agent.interfaces.http.server.routes import Family, Route
+from pyconsul_agent.interfaces.http.server.routes import Family, Handler, Route
 from pyconsul_agent.interfaces.http.session import Sessions
 from pyconsul_agent.interfaces.http.snapshot import Snapshot
 from pyconsul_agent.interfaces.http.status import Status
@@ -86,6 +87,13 @@ def routes(
     )
     absent = () if defaults.presented.operator_usage else (USAGE,)
     return [route for family in families for route in family.routes() if route.pattern not in absent]
+
+
+def plain_handlers(options: Options, cache: Cache, tokens: OwnTokens) -> dict[str, Handler]:
+    """By pattern, the GET handlers of the routes whose requests may be plain reads (`agent.plain_reads`)."""
+    defaults = http_defaults(options, tokens)
+    families = (KV(SUSPENDING, defaults), Catalog(SUSPENDING, defaults, cache), Health(SUSPENDING, defaults, cache))
+    return {route.pattern: dict(route.methods)["GET"] for each in families for route in each.routes() if route.state}
 
 
 def _acls(

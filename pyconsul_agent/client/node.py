@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.client.plain_reads import ClientReads
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
 from pyconsul_agent.env.base import Env
@@ -150,7 +151,7 @@ class ClientNode:
             admit=lambda: self._bucket.take(env.clock.monotonic()),
             hold_timeout_s=config.hold_timeout_s,
         )
-
+        self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         options = SearchOptions(
             own_id=config.node_id, datacenter=config.datacenter, address=(config.advertise, config.lan_port),
             is_server=False, data_dir=config.data_dir, joins=config.joins, on_network=config.search_network,

@@ -97,12 +97,19 @@ class Router:
             try:
                 return await self._pool.call(server, method, request)
             except RPCError as error:
-                self._list.failed(server)
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
-                held = self._clock.monotonic() - first_attempt
-                if not netrpc.is_retryable(str(error), is_read=is_read) or held >= self._hold_timeout_s:
+                if not self.retries(server, error, self._clock.monotonic() - first_attempt, is_read=is_read):
                     raise
             await asyncio.sleep(self._random.uniform(0.0, self._hold_timeout_s / JITTER_FRACTION))
+
+    def first(self) -> ServerAddress | None:
+        """The server to ask now."""
+        return self._list.first
+
+    def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
+        """Turn to another server after a failure; whether a call that began `held_s` ago is to be made again."""
+        self._list.failed(server)
+        return netrpc.is_retryable(str(error), is_read=is_read) and held_s < self._hold_timeout_s
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive, ask: AskSnapshot) -> SnapshotAnswer:
         """Ask one server, once: an archive that was sent cannot be sent again. Raises RPCError."""

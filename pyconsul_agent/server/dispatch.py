@@ -130,9 +130,30 @@ class Dispatcher:
         """See `agent.delegate.Delegate.stamp`."""
         if part == LEADER:
             return self._leadership.leader_address
-        if self._is_leaving() or not self._leadership.is_leader or not self._consistency.holds:
-            return None
-        return self._version(part)
+        return self._version(part) if self.answers_reads(False) else None
+
+    def answers_reads(self, stale: bool) -> bool:
+        """Whether a default or a stale read may be answered from the state as it is in this turn of the loop."""
+        if stale:
+            return self._has_heard_a_leader and self._settled()
+        return self._leadership.is_leader and self._consistency.holds and not self._is_leaving()
+
+    def forwards_reads(self) -> bool:
+        """Whether default reads are for another server."""
+        return not self._leadership.is_leader and not self._is_leaving()
+
+    def read_now(self, name: str, request: Any) -> Any:
+        """The reply or the RPCError of a plain read, while `answers_reads`; None if it would wait or be retried."""
+        endpoint = self._endpoints[name]
+        work = endpoint.run(request).__await__()
+        try:
+            next(work)
+        except StopIteration as done:
+            return self._with_meta(endpoint.method, done.value)
+        except RPCError as error:
+            return None if netrpc.is_retryable(str(error), is_read=True) else error
+        work.close()
+        return None
 
     def _is_own_read(self, endpoint: Endpoint, request: Any) -> bool:
         """Whether this is a default read that this leader answers, with nothing to be proved first."""
@@ -140,7 +161,7 @@ class Dispatcher:
             return False
         if (datacenter := request.datacenter) and datacenter != self._datacenter:
             return False
-        return self._leadership.is_leader and self._consistency.holds and not self._is_leaving()
+        return self.answers_reads(False)
 
     # --- routing --------------------------------------------------------------------------------------------------
 
@@ -202,7 +223,8 @@ class Dispatcher:
             except (NoLeader, LeaderNotTracked) as error:
                 failure: RPCError = error
             except RPCError as error:
-                if not netrpc.is_retryable(str(error), is_read=endpoint.method.is_read):
+                unsent = str(error).startswith(netrpc.CLIENT_PREFIX)  # the leader has died, and raft does not know yet
+                if not unsent and not netrpc.is_retryable(str(error), is_read=endpoint.method.is_read):
                     raise
                 failure = error
             now = asyncio.get_running_loop().time()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.env.base import Address, Clock
@@ -93,15 +94,20 @@ def _metered(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> E
 
         return replace(endpoint, run=timed)
     if name in LOOKUPS:
-        area = LOOKUPS[name]
 
         async def counted(request: Any) -> Any:
             reply = await run(request)
-            kind = f"{area}.{'connect' if request.connect else 'service'}"
-            tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
-            found = bool(reply.nodes if area == "health" else reply.service_nodes)
-            meter.looked_up(kind, request.service_name, tags, old_tag=not request.service_tags, found=found)
+            lookup_counter(meter, name, request, reply)()
             return reply
 
         return replace(endpoint, run=counted)
     return endpoint
+
+
+def lookup_counter(meter: RPCMeter, name: str, request: Any, reply: Any) -> Callable[[], None]:
+    """What counts this call of one of LOOKUPS, each time that it is answered so."""
+    area = LOOKUPS[name]
+    kind = f"{area}.{'connect' if request.connect else 'service'}"
+    tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
+    found = bool(reply.nodes if area == "health" else reply.service_nodes)
+    return partial(meter.looked_up, kind, request.service_name, tags, old_tag=not request.service_tags, found=found)

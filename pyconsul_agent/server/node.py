@@ -158,7 +158,7 @@ class ServerNode(ServerDelegate):
         )  # fmt: skip
         rpc = RPCServer(
             env.net, env.clock, log.named("rpc"), self._service,
-            raft_accept=self._accept_raft,
+            plain=self.reads.serve, raft_accept=self._accept_raft,
             snapshot=SnapshotPort(self._snapshots.answer, log.named("snapshot")).serve,
             grpc=streaming.serve if config.enable_streaming else None,
             limits=RPCLimits(

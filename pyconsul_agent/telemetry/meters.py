@@ -128,6 +128,27 @@ class RPCMeter:
         if exceeded:
             self._exceeded.add()
 
+    def own_calls(self, count: int, failed: bool) -> None:
+        """As `own_call`, for those who shared one call."""
+        self._own.add_ones(count)
+        if failed:
+            self._own_failed.add_ones(count)
+
+    def own_reads(self, count: int, failed: bool) -> None:
+        """As `own_call` and `answered`, for plain reads at a server."""
+        self.own_calls(count, failed)
+        self._reads(count, failed)
+
+    def network_reads(self, count: int, failed: bool) -> None:
+        """As `network_call` and `answered`, for plain reads."""
+        self._request.add_ones(count)
+        self._reads(count, failed)
+
+    def _reads(self, count: int, failed: bool) -> None:
+        self._query.add_ones(count)
+        if failed:
+            self._error.add_ones(count)
+
     def network_call(self) -> None:
         """A call came over the network."""
         self._request.add()

@@ -105,6 +105,17 @@ class Series:
         if self._emit is not None:
             self._emit(self.kind, self.key, value)
 
+    def add_ones(self, count: int) -> None:
+        """Add 1 to the counter so many times, at least once; emitted as one sum."""
+        current = self.current
+        current.add(1.0)
+        if more := count - 1:
+            current.count += more
+            current.total += more
+            current.squares += more
+        if self._emit is not None:
+            self._emit(self.kind, self.key, float(count))
+
     def add_zeros(self, count: int) -> None:
         """Take so many samples of 0. Not emitted: they are counted because one by one would be too dear."""
         if count > 0:

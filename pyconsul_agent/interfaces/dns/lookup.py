@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.agent.cache import HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE, Cache, Kind
 from pyconsul_agent.agent.delegate import Caller
@@ -17,9 +17,8 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, order
-from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.interfaces.dns.resolve import Asked, Built
-from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, fill, seconds
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.methods import (
@@ -73,6 +72,12 @@ class Failed(Exception):
 
 class Unanswered(Exception):
     """A reverse name that the catalog does not know: others may."""
+
+
+class Recursor(Protocol):
+    """Who knows names outside our zones: `recursor.Recursor`."""
+
+    async def addresses(self, host: str, /) -> Sequence[Record]: ...
 
 
 class Lookups:
@@ -146,9 +151,9 @@ class Lookups:
     async def _call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Ask any server if that is allowed, and the leader if the reply is too old. Raises Failed."""
         config = self.config
-        request = replace(request, token=config.token, allow_stale=config.allow_stale)
+        fill(request, token=config.token, allow_stale=config.allow_stale)
         try:
-            reply = await self._cached(method, request)
+            reply = await self._cached(method, request) if config.use_cache else None
             if reply is None:
                 reply = await self._caller.call(method, request)
             if request.allow_stale and seconds(reply.last_contact) > config.max_stale_s:
@@ -166,7 +171,7 @@ class Lookups:
     async def _cached(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
         """The agent's cached answer, fetched if there is none; None when the cache is not for this."""
         config = self.config
-        kind = CACHED.get(method.name) if config.use_cache and self._cache is not None else None
+        kind = CACHED.get(method.name)
         if kind is None or self._cache is None:
             return None
         if kind.refreshed and self._is_local(getattr(request, "datacenter", "")):

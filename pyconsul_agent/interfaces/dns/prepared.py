@@ -31,7 +31,7 @@ from typing import Protocol
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.finish import Instances
+from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.telemetry.net_meters import STALE_S, CacheHits, DNSMeter
 from pyconsul_agent.wire.dns import AAAA, SRV, UDP_BYTES, A, CannotPack, Message, Query, pack
@@ -193,6 +193,23 @@ class Fixed:
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 
+def source_of(outcome: Outcome, reply: bytes) -> Instances | Fixed | None:
+    """What further replies to the same question can be made of, if anything."""
+    return Fixed(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
+
+
+def prepare(
+    source: Instances | Fixed, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
+) -> Reply:
+    """What puts replies together; `grown` hears of the bytes that it keeps. Raises CannotPack."""
+    if isinstance(source, Instances):
+        return _strategy(source, query, draw, grown)
+    found = source.reply(clock)
+    if found is None:
+        raise CannotPack("no place for the serial")
+    return found
+
+
 # --- the cache ----------------------------------------------------------------------------------------------------
 
 
@@ -283,15 +300,8 @@ class PreparedReplies:
                 self._bytes += size
                 self._make_room()
 
-        source = entry.source
-        if isinstance(source, Fixed):
-            found = source.reply(self._clock)
-            if found is None:
-                raise CannotPack("no place for the serial")
-        else:
-            found = _strategy(source, entry.query, self._draw, grown)
-        entry.reply = found
-        return found
+        entry.reply = prepare(entry.source, entry.query, self._draw, self._clock, grown)
+        return entry.reply
 
     def put(self, data: bytes, stamp: Stamp, query: Query, source: Instances | Fixed, *, reverse: bool = False) -> None:
         """Keep what a datagram's reply is made of."""

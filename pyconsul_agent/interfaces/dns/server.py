@@ -1,7 +1,7 @@
 """DNS over UDP and TCP: reads queries, answers each in a task of its own with a deadline, and keeps every limit.
 
-Repeated questions over UDP are answered from a cache without a task (`prepared`). UDP replies leave from the
-address that the query came to.
+Repeated questions over UDP are answered from a cache without a task (`prepared`), and so are plain reads
+(`plain_reads`). UDP replies leave from the address that the query came to.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from ipaddress import ip_address
 
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.plain_reads import Reads
 from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_of, serve_streams
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.finish import Outcome, failure, finish, refusal
+from pyconsul_agent.interfaces.dns.finish import failure, finish, refusal
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
-from pyconsul_agent.interfaces.dns.prepared import Fixed, LocalCatalog, PreparedReplies, Stamp
+from pyconsul_agent.interfaces.dns.plain_reads import PlainQuestions, Send
+from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, PreparedReplies, source_of
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
@@ -41,8 +43,6 @@ TCP_QUERIES_MAX = 128
 TCP_CLIENTS_MAX = 2048
 TCP_CLIENTS_PER_ADDRESS_MAX = 100
 TCP_BUFFER_BYTES = 64 * 1024 + 2
-
-Send = Callable[[bytes], None]
 
 
 class DNSServer:
@@ -64,6 +64,7 @@ class DNSServer:
         local: LocalCatalog | None = None,
         cache: Cache | None = None,
         meter: DNSMeter | None = None,
+        reads: Reads | None = None,
     ) -> None:
         self._net = net
         self._config = config
@@ -75,6 +76,9 @@ class DNSServer:
         self._lookups = Lookups(
             caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.stale
         )
+        self._plain: PlainQuestions | None = None
+        if reads is not None:
+            self._plain = PlainQuestions(reads, config, clock, random, log, meter, self._prepared, self._again)
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -93,6 +97,8 @@ class DNSServer:
         self._config = self._lookups.config = self._recursor.config = config
         if self._prepared is not None:
             self._prepared.use(config)
+        if self._plain is not None:
+            self._plain.use(config)
 
     async def start(self, addresses: list[tuple[str, int]]) -> None:
         """Listen on UDP and TCP. Raises NetError when an address cannot be had; `stop` undoes what was done."""
@@ -122,9 +128,25 @@ class DNSServer:
 
     def _datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """One datagram; never waits."""
+        plain = self._plain if self._has_room else None
+        if plain is not None and plain.take_known(data, from_, send):
+            return
         query = parse_query(data)
+        if plain is None or not isinstance(query, Query) or not plain.take(query, data, from_, send):
+            self._in_task(query, data, from_, send)
+
+    @property
+    def _has_room(self) -> bool:
+        return self._in_work + (0 if self._plain is None else self._plain.in_work) < QUERIES_MAX
+
+    def _again(self, data: bytes, from_: Address, send: Send) -> None:
+        """A datagram that was forwarded in vain."""
+        if self._sockets:
+            self._in_task(parse_query(data), data, from_, send)
+
+    def _in_task(self, query: Query | bytes | None, data: bytes, from_: Address, send: Send) -> None:
         if isinstance(query, Query):
-            if self._in_work < QUERIES_MAX:
+            if self._has_room:
                 self._in_work += 1
                 task = asyncio.get_running_loop().create_task(self._answer_datagram(query, data, from_, send))
                 self._tasks.add(task)
@@ -191,7 +213,7 @@ class DNSServer:
         query = parse_query(data)
         if not isinstance(query, Query):
             return query
-        if self._in_work >= QUERIES_MAX:
+        if not self._has_room:
             return failure(query)
         self._in_work += 1
         try:
@@ -231,8 +253,8 @@ class DNSServer:
         finally:
             self._meter.answered(self._now() - began, reverse=reverse)
         reply = finish(query, outcome, self._config, tcp=tcp, may_trim=not reverse)
-        if stamp is not None:
-            self._keep(data, stamp, query, outcome, reply, reverse=reverse)
+        if self._prepared is not None and stamp is not None and (source := source_of(outcome, reply)) is not None:
+            self._prepared.put(data, stamp, query, source, reverse=reverse)
         return reply
 
     async def _recursed(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes:
@@ -241,13 +263,6 @@ class DNSServer:
             self._log.debug("recursion refused", peer=peer[0], name=query.name)
             return refusal(query)
         return await self._recursor.forward(data, query, tcp=tcp) or failure(query)
-
-    def _keep(self, data: bytes, stamp: Stamp, query: Query, outcome: Outcome, reply: bytes, *, reverse: bool) -> None:
-        assert self._prepared is not None
-        if outcome.is_fixed:
-            self._prepared.put(data, stamp, query, Fixed(reply[2:], outcome.soa_numbers), reverse=reverse)
-        elif outcome.made_of is not None:
-            self._prepared.put(data, stamp, query, outcome.made_of, reverse=reverse)
 
 
 def may_recurse(host: str, config: DNSConfig) -> bool:

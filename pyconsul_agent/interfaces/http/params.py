@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 from typing import TypedDict
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.interfaces.http.server.head import milliseconds
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, secret_of
-from pyconsul_agent.structs.base import Duration, seconds
+from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, QuerySource
 from pyconsul_agent.version import REFERENCE, Presented
@@ -193,7 +194,7 @@ def meta_headers(meta: QueryMeta, options: QueryOptions | None = None) -> dict[s
     headers = {
         "X-Consul-Index": str(max(meta.index, 1)),
         "X-Consul-Knownleader": "true" if meta.known_leader else "false",
-        "X-Consul-Lastcontact": str(int(seconds(meta.last_contact) * 1000)),
+        "X-Consul-Lastcontact": str(milliseconds(meta.last_contact)),
         "X-Consul-Query-Backend": "streaming" if meta.backend == 1 else "blocking-query",
     }
     if meta.results_filtered_by_acls:

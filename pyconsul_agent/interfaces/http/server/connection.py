@@ -1,15 +1,17 @@
 """One HTTP connection: bytes in, answers out, in the order of the requests and one at a time.
 
-Three ways lead from bytes to an answer. Each is exact, and what one does not take goes on to the next:
+Five paths lead from bytes to an answer. Each is exact (`agent.plain_reads` says why), and what one does not take goes
+on to the next:
 
-1. A request whose bytes are cached gets its cached answer, if that is still current (`_answer_cached`).
-2. A GET that this server can answer from its state without waiting is answered at once, without a task
-   (`_answer_at_once`).
-3. Everything else goes into a queue that one task empties (`_answer_all`).
+1. The read of one key is answered from its row, or forwarded (`key_reads`).
+2. A request whose bytes are cached gets its cached answer, if that is still current (`_answer_cached`).
+3. A GET that this server can answer from its state without waiting is answered at once (`_answer_at_once`).
+4. Another plain read is forwarded (`forwarded`).
+5. Everything else goes into a queue that one task empties (`_answer_all`).
 
 The rules:
 
-* 1 and 2 are for a connection with nothing else under way, so no answer overtakes another.
+* 1 to 4 make no task, and are for a connection with nothing else under way, so no answer overtakes another.
 * The head of a request and each part of its body must come in time, and the client must take its answers in time
   (`Timeouts`). One timer serves all connections, and deadlines are moved lazily.
 * A handler whose client has gone is cancelled. After a request that was refused nothing more is read.
@@ -29,7 +31,9 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.body import BodyStream, cut_off
-from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head, taken_whole
+from pyconsul_agent.interfaces.http.server.forwarded import ForwardedReads
+from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, taken_whole
+from pyconsul_agent.interfaces.http.server.key_reads import BEGINNING, KeyReads
 from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
@@ -44,9 +48,6 @@ EOF_GRACE_S = 0.5
 PIPELINED_MAX = 16
 NEVER = float("inf")
 
-CACHED_STATUSES = frozenset({200, 404})
-"""Statuses of answers that may be cached."""
-
 
 Recorder = Callable[[Request], Callable[[int], None]]
 """Is told of a request; what it returns is told the status of the answer."""
@@ -59,6 +60,8 @@ class Shared(Protocol):
     recorder: Recorder | None
     log: Log
     cache: RequestCache
+    keys: KeyReads | None
+    forwarded: ForwardedReads | None
     deadlines: Deadlines
     head_bytes_max: int
     timeouts: Timeouts
@@ -82,6 +85,7 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "_admitted",
+        "_busy",
         "_client",
         "_closing",
         "_deadline",
@@ -111,6 +115,8 @@ class Connection(asyncio.Protocol):
         self._admitted = False
         self._waiting: list[Head | Response] = []
         self._task: asyncio.Task[None] | None = None
+        self._busy = False
+        """Whether the task runs, or a forwarded read is under way."""
         self._refused = False
         self._dropped = 0
         self._closing = False
@@ -173,8 +179,10 @@ class Connection(asyncio.Protocol):
         if self._closing or self._refused:
             self._drop(len(data))
             return
-        reader, first = self._reader, self._task is None and not self._waiting
+        reader, first = self._reader, not self._busy and not self._waiting
         alone = first and (reader is None or reader.between)
+        if alone and data.startswith(BEGINNING) and self._take_key_read(data):
+            return
         if alone and (head := self._server.cache.find(data)) is not None:
             self._answer_cached(head)
             return
@@ -198,6 +206,19 @@ class Connection(asyncio.Protocol):
                     self._cache_request(data, reader.head)
             self._reader = None
 
+    def _take_key_read(self, data: bytes) -> bool:
+        server = self._server
+        if server.keys is None or server.recorder is not None or not self._writable or self._transport is None:
+            return False
+        answer = server.keys.take(data, self._forwarded)
+        if isinstance(answer, bytes):
+            self._transport.write(answer)
+            self._expect(server.timeouts.idle_s)
+            return True
+        if answer:
+            self._busy, self._deadline = True, NEVER
+        return answer
+
     def _cache_request(self, data: bytes, head: Head) -> None:
         """Cache a whole request that came in one piece, if its answer may be cached."""
         target = head.target
@@ -210,7 +231,8 @@ class Connection(asyncio.Protocol):
         """A cached request: write the cached answer if it is current, else have it made."""
         answer = self._server.cached_answer(head) if self._writable else None
         if answer is None or self._transport is None:
-            self._queue(head, alone=True)
+            if head.read is None or not self._forward(head):
+                self._queue(head, alone=True)
             return
         if self._server.recorder is not None and isinstance(head.target, Target):
             self._server.recorder(self._request(head, head.target))(int(answer.split(b" ", 2)[1]))
@@ -239,7 +261,7 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """The client sends no more. It may still read: an answer that is on its way gets a moment."""
-        if self._task is None or self._transport is None or self._transport.get_extra_info("sslcontext") is not None:
+        if not self._busy or self._transport is None or self._transport.get_extra_info("sslcontext") is not None:
             return False
         self._fail_body(cut_off())
         self._ending = self._loop.call_later(EOF_GRACE_S, self._close)
@@ -258,7 +280,7 @@ class Connection(asyncio.Protocol):
     # --- what the reader says ---------------------------------------------------------------------------------
 
     def continues(self) -> None:
-        if self._transport is not None and self._task is None:
+        if self._transport is not None and not self._busy:
             self._transport.write(CONTINUE)
 
     def body_begins(self) -> None:
@@ -290,12 +312,12 @@ class Connection(asyncio.Protocol):
     # --- answering --------------------------------------------------------------------------------------------
 
     def _queue(self, item: Head | Response, *, alone: bool = False) -> None:
-        idle = self._task is None and not self._waiting
-        if idle and alone and isinstance(item, Head) and self._answer_at_once(item):
+        idle = not self._busy and not self._waiting
+        if idle and alone and isinstance(item, Head) and item.method == "GET" and self._without_task(item):
             return
         self._waiting.append(item)
-        if self._task is None:
-            self._task = self._loop.create_task(self._answer_all())
+        if not self._busy:
+            self._busy, self._task = True, self._loop.create_task(self._answer_all())
         elif len(self._waiting) >= PIPELINED_MAX and not self._paused and self._transport is not None:
             self._paused = True
             self._transport.pause_reading()
@@ -339,19 +361,42 @@ class Connection(asyncio.Protocol):
             self._server.log.error("Answer not completed", from_=self._client, error=str(error))
             self.end()
         finally:
-            self._task = None
+            self._busy, self._task = False, None
             if not self._closing and not self._waiting:
                 self._expect(self._server.timeouts.idle_s)
 
-    def _answer_at_once(self, item: Head) -> bool:
-        """Answer without a task if that is possible. Only for a connection that has nothing else under way."""
+    def _without_task(self, item: Head) -> bool:
+        """Answer or forward a GET, if that is possible. Only for a connection that has nothing else under way."""
         target = item.target
-        if item.method != "GET" or not isinstance(target, Target) or not item.keep_alive:
+        if not isinstance(target, Target) or target.route is None or not target.route.state:
             return False
-        if target.route is None or not target.route.state:
+        if not item.keep_alive or not self._writable or self._closing:
             return False
-        if not self._writable or self._closing:
+        return self._answer_at_once(item, target) or self._forward(item)
+
+    def _forward(self, item: Head) -> bool:
+        server = self._server
+        if server.forwarded is None or server.recorder is not None or not self._writable:
             return False
+        if server.forwarded.forward(item, self._forwarded):
+            self._busy, self._deadline = True, NEVER
+        return self._busy
+
+    def _forwarded(self, answer: bytes | Head) -> None:
+        """A forwarded read has ended: a `forwarded.Done`."""
+        self._busy = False
+        if self._closing or self._transport is None or self._transport.is_closing():
+            return
+        if isinstance(answer, Head):
+            self._waiting.insert(0, answer)
+        else:
+            self._transport.write(answer)
+        if self._waiting or self._refused:
+            self._busy, self._task = True, self._loop.create_task(self._answer_all())
+        else:
+            self._expect(self._server.timeouts.idle_s)
+
+    def _answer_at_once(self, item: Head, target: Target) -> bool:
         found = self._server.pipeline.at_once(target, self._request(item, target), cacheable=item.cacheable)
         if found is None:
             return False

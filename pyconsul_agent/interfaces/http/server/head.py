@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
 
+from pyconsul_agent.agent.plain_reads import PlainRead
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.message import TEXT, Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Target
+from pyconsul_agent.structs.base import Duration, seconds
+from pyconsul_agent.wire.plain_reads import KeptReply
 
 STREAMED_BYTES_MAX = 1 << 34
 """Of a body that its handler takes as it arrives; snapshots go to the disk, which bounds them further."""
@@ -24,18 +26,43 @@ OTHER_VERSION = re.compile(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192} HTTP/
 _UNREAD = Response(400)
 """The target of a request whose head is not complete; never sent."""
 
+CACHED_STATUSES = frozenset({200, 404})
+"""Statuses of answers that may be cached."""
+_LAST_CONTACT = b"\r\nX-Consul-Lastcontact: "
 
-@dataclass(frozen=True, slots=True)
+
+def milliseconds(last_contact: int) -> int:
+    """`LastContact` as its header has it."""
+    return int(seconds(Duration(last_contact)) * 1000)
+
+
 class CachedAnswer:
-    """An answer's bytes before and after its date, and the stamp of the state that it shows."""
+    """An answer's bytes before and after its date. It shows the state of `stamp`, or a server's `reply`."""
 
-    stamp: Hashable
-    before: bytes
-    after: bytes
+    __slots__ = ("_contact_ms", "after", "before", "reply", "size", "stamp", "status")
+
+    def __init__(self, stamp: Hashable | None, before: bytes, after: bytes, *, reply: KeptReply | None = None) -> None:
+        self.stamp = stamp
+        self.reply = reply
+        self.before = before
+        self.after = after
+        self.status = int(before[9:12] or 0)
+        self.size = len(after) + len(reply or b"")
+        self._contact_ms = -1
+
+    def dated(self, date: bytes, last_contact: int) -> bytes:
+        """The answer under another date and `LastContact`."""
+        contact_ms = last_contact and milliseconds(last_contact)
+        if contact_ms != self._contact_ms:
+            self._contact_ms = contact_ms
+            start, name, rest = self.before.partition(_LAST_CONTACT)
+            if name:
+                self.before = b"%b%b%d%b" % (start, name, contact_ms, rest[rest.index(b"\r") :])
+        return b"%b%b%b" % (self.before, date, self.after)
 
 
 class Head:
-    """A request while it is read. Nothing but `answer`, the last one to it, changes afterwards."""
+    """A request while it is read. Afterwards only `answer` changes, the last one to it, and `read` with `reloads`."""
 
     __slots__ = (
         "answer",
@@ -49,6 +76,8 @@ class Head:
         "keep_alive",
         "length",
         "method",
+        "read",
+        "reloads",
         "size",
         "stream",
         "target",
@@ -58,6 +87,8 @@ class Head:
     def __init__(self) -> None:
         self.url = b""
         self.answer: CachedAnswer | None = None
+        self.read: PlainRead[Response] | None = None
+        self.reloads = 0
         self.cacheable = False
         self.headers: Mapping[str, str] = {}
         self.head_size = 0

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.agent.plain_reads import Reads
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import (
     RETRY_ELSEWHERE,
@@ -44,8 +45,9 @@ READING = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that `allow_write_http_from` lets everybody use."""
 
 
-UNCACHED_PARAMETERS = frozenset({"index", "wait", "consistent", "cached", "max_stale", "dc", "datacenter"})
+UNCACHED_PARAMETERS = frozenset({"index", "wait", "consistent", "cached", "max_stale"})
 """Parameters that make an answer depend on more than the state: it waits, or asks other servers."""
+DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes of before 1.4, whose paths end with a secret."""
 UNCACHED_HEADERS = ("cache-control", "authorization")
@@ -87,6 +89,7 @@ class Pipeline:
         fallback: Callable[[Request], Awaitable[Response | None]] | None = None,
         gate: Gate | None = None,
         stamp: Callable[[str], Hashable | None] = lambda part: None,
+        reads: Reads | None = None,
         observe: Observe | None = None,
         now: Callable[[], float] = lambda: 0.0,
         cache_hits: dict[str, int] | None = None,
@@ -95,7 +98,7 @@ class Pipeline:
         self._gate = gate
         self._observe = observe
         self.cache_hits: dict[str, int] = {} if cache_hits is None else cache_hits
-        self._now = now
+        self.now = now
         self._table = table
         self._rules = rules
         self._log = log
@@ -105,7 +108,9 @@ class Pipeline:
         self._blocked = tuple(rules.block_endpoints)
         self._v1 = self._v1_headers()
         self._stamp = stamp
-        self._reloads = 0
+        self.reads = reads
+        self._datacenter = None if reads is None else reads.datacenter
+        self.reloads = 0
 
     def set_response_headers(self, headers: Mapping[str, str]) -> None:
         """Send these with every answer from now on (reload)."""
@@ -115,7 +120,7 @@ class Pipeline:
 
     def forget_answers(self) -> None:
         """Cached answers count no more: something else than the state has changed."""
-        self._reloads += 1
+        self.reloads += 1
 
     def at_once(
         self, target: Target, request: Request, *, cacheable: bool = True
@@ -126,9 +131,7 @@ class Pipeline:
         here, and a read that finds that it must wait after all (the lease has just ended) is given up, to be asked in a
         task.
         """
-        if target.route is None or not self.is_cacheable(target, request):
-            return None
-        stamp = self.stamp(target, request.headers)
+        stamp = self.stamp(target, request.headers) if self.is_cacheable(target, request) else None
         if stamp is None:
             return None
         work = self.answer(target, request)
@@ -147,21 +150,32 @@ class Pipeline:
         if target.route is None or target.query is None:
             return None
         state = self._stamp(target.route.state)
+        if state is None and self.reads is not None and "stale" in target.query:
+            state = self.reads.stale_stamp(target.route.state)
         if state is None:
             return None
         if self._gate is None:
-            return state, self._reloads
+            return state, self.reloads
         rights = self._gate.rights_at_once(target.query, headers)
-        return None if rights is None else (state, rights, self._reloads)
+        return None if rights is None else (state, rights, self.reloads)
 
-    @staticmethod
-    def is_cacheable(target: Target, request: Request) -> bool:
+    def is_cacheable(self, target: Target, request: Request) -> bool:
         """Whether the answer depends on nothing but the request and the state that its route names."""
         if target.route is None or not target.route.state or request.method != "GET" or request.body:
             return False
-        if any(name in UNCACHED_PARAMETERS for name, _ in request.query.pairs):
-            return False
-        return not any(name in request.headers for name in UNCACHED_HEADERS)
+        for name, text in request.query.pairs:
+            if name in UNCACHED_PARAMETERS or (name in DATACENTER_PARAMETERS and text != self._datacenter):
+                return False
+        return request.headers.keys().isdisjoint(UNCACHED_HEADERS)
+
+    def blocks_any_of(self, prefix: str) -> bool:
+        """Whether `block_endpoints` bars any path that begins so."""
+        return any(each.startswith(prefix) or prefix.startswith(each) for each in self._blocked)
+
+    def measure(self, pattern: str, status: int, began: float) -> None:
+        """A GET that came at `began` was answered without `answer`."""
+        if self._observe is not None:
+            self._observe(pattern, "GET", status, self.now() - began)
 
     def locate(self, raw_target: str, method: str) -> Target | Response:
         """Decode, clean and route a raw target before its body is read; a Response ends the matter."""
@@ -234,7 +248,7 @@ class Pipeline:
             return self.dressed(refusal)
         handler = target.route.handler(request.method)
         assert handler is not None, "refused"
-        began = self._now()
+        began = self.now()
         try:
             if target.route.access.looks_at_token:
                 if self._gate is None:
@@ -246,12 +260,12 @@ class Pipeline:
         except (PermissionDenied, TokenNotFound) as error:
             if self._gate is not None:
                 self._gate.refused(target.route, request)
-            response = self._failed(request, error)
+            response = self.failed(request, error)
         except Exception as error:
-            response = self._failed(request, error)
+            response = self.failed(request, error)
         self.dressed(response)
         if self._observe is not None:
-            self._observe(target.route.pattern, request.method, response.status, self._now() - began)
+            self._observe(target.route.pattern, request.method, response.status, self.now() - began)
         return response
 
     def _v1_headers(self) -> dict[str, str]:
@@ -276,7 +290,7 @@ class Pipeline:
             return text_response("Access is restricted", status=403)
         return None
 
-    def _failed(self, request: Request, error: Exception) -> Response:
+    def failed(self, request: Request, error: Exception) -> Response:
         """The answer to a request whose handler raised."""
         if isinstance(error, HTTPError):
             return error.response()

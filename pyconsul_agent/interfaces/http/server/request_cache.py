@@ -47,7 +47,7 @@ class RequestCache:
     """What the connections of one server have read."""
 
     def __init__(self, head_bytes_max: int) -> None:
-        self._bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
+        self.bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
         self._requests: dict[bytes, Head] = {}
         self._headers: dict[bytes, Mapping[str, str]] = {}
         self._headers_with_length: dict[bytes, tuple[Mapping[str, str], int]] = {}
@@ -87,10 +87,9 @@ class RequestCache:
 
     def admits(self, answer: CachedAnswer, replaced: CachedAnswer | None) -> bool:
         """Whether there is room for a request's answer in place of the one before; counts it if so."""
-        size = len(answer.after)
-        if size > ANSWER_BYTES_MAX:
+        if len(answer.after) > ANSWER_BYTES_MAX:
             return False
-        self._answer_bytes += size - (0 if replaced is None else len(replaced.after))
+        self._answer_bytes += answer.size - (0 if replaced is None else replaced.size)
         if self._answer_bytes > ANSWERS_BYTES_MAX:
             self._drop_requests()
             return False
@@ -112,7 +111,7 @@ class RequestCache:
             return None
         method, target = line.groups()
         if method == b"GET":
-            if len(data) > self._bytes_max:
+            if len(data) > self.bytes_max:
                 return None
             headers = self._headers.get(data[line.end() :])
             if headers is None:
@@ -140,7 +139,7 @@ class RequestCache:
             return
         begin, length = line.end(), head.headers.get("content-length")
         if line[1] == b"GET":
-            if length is None and not head.body and len(data) <= self._bytes_max and self.came_before(data[begin:]):
+            if length is None and not head.body and len(data) <= self.bytes_max and self.came_before(data[begin:]):
                 _keep(self._headers, data[begin:], head.headers)
             return
         body = self._body_begins(data, begin)
@@ -153,7 +152,7 @@ class RequestCache:
 
     def _body_begins(self, data: bytes, begin: int) -> int:
         """Where the block that begins at `begin` has ended; 0 if it is too long or has no end."""
-        end = data.find(_END, begin, self._bytes_max)
+        end = data.find(_END, begin, self.bytes_max)
         return 0 if end < 0 else end + len(_END)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Mapping
 from email.utils import formatdate
 
 from pyconsul_agent.env.base import Clock, Listener, Net
@@ -15,11 +16,14 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.interfaces.http.server.connection import Connection, Recorder
+from pyconsul_agent.interfaces.http.server.forwarded import ForwardedReads
 from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
+from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 
 UNIX = "unix://"
@@ -43,8 +47,9 @@ class HTTPServer:
         head_bytes_max: int = 0,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
+        plain_handlers: Mapping[str, Handler] | None = None,
     ) -> None:
-        """`head_bytes_max` 0 is HEAD_BYTES_MAX."""
+        """`head_bytes_max` 0 is HEAD_BYTES_MAX. `plain_handlers` are for `ForwardedReads`."""
         self.pipeline = pipeline
         self.recorder: Recorder | None = None
         self.log = log
@@ -64,6 +69,11 @@ class HTTPServer:
         self._date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max)
         self.deadlines = Deadlines()
+        self.forwarded: ForwardedReads | None = None
+        self.keys: KeyReads | None = None
+        if pipeline.reads is not None and plain_handlers:
+            self.forwarded = ForwardedReads(pipeline.reads, plain_handlers, pipeline, self.cache, self.date)
+            self.keys = KeyReads(pipeline.reads, self.forwarded, pipeline, self.cache, self.date)
 
     async def start(
         self,
@@ -142,10 +152,12 @@ class HTTPServer:
     def cached_answer(self, head: Head) -> bytes | None:
         """The last answer to this request under the present date, if it would be the same now."""
         answer, target = head.answer, head.target
-        if answer is None or not isinstance(target, Target) or target.route is None:
+        if answer is None or answer.stamp is None or not isinstance(target, Target) or target.query is None:
             return None
         if self.pipeline.stamp(target, head.headers) != answer.stamp:
             return None
+        if target.query.pairs and "stale" in target.query and self.pipeline.reads is not None:
+            return answer.dated(self.date(), self.pipeline.reads.last_contact())
         return b"%s%s%s" % (answer.before, self.date(), answer.after)
 
     def date(self) -> bytes:

@@ -1,0 +1,111 @@
+"""HTTP requests that are forwarded as plain reads (`agent.plain_reads`), and their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from pyconsul_agent.agent.plain_reads import NotPlain, PlainRead, Reads
+from pyconsul_agent.errors import ConsulError, RPCError
+from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
+from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
+from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.routes import Handler
+from pyconsul_agent.wire.plain_reads import KeptReply
+
+Done = Callable[[bytes | Head], None]
+"""Is told the answer, or the request if that must take the general path after all."""
+
+
+class ForwardedReads:
+    """`handlers` are those of GET by their routes' patterns, with `agent.plain_reads.SUSPENDING` as their caller."""
+
+    def __init__(
+        self,
+        reads: Reads,
+        handlers: Mapping[str, Handler],
+        pipeline: Pipeline,
+        cache: RequestCache,
+        date: Callable[[], bytes],
+    ) -> None:
+        self._reads = reads
+        self._handlers = handlers
+        self._pipeline = pipeline
+        self._cache = cache
+        self._date = date
+
+    def plain_read(self, head: Head) -> PlainRead[Response] | None:
+        """The request as a plain read, if it is one."""
+        pipeline, target = self._pipeline, head.target
+        if head.read is not None and head.reloads == pipeline.reloads:
+            return head.read
+        if not isinstance(target, Target) or target.route is None or head.body or head.http10:
+            return None
+        request, handler = _request(head), self._handlers.get(target.route.pattern)
+        if request is None or handler is None or not pipeline.is_cacheable(target, request):
+            return None
+        if target.route.access.looks_at_token or pipeline.refuse(target, head.method, "") is not None:
+            return None
+        try:
+            head.read = PlainRead(partial(handler, request), self._reads.datacenter)
+        except (NotPlain, HTTPError, ConsulError):
+            return None
+        head.reloads = pipeline.reloads
+        if head.answer is not None:
+            head.answer.reply = None
+        return head.read
+
+    def forward(self, head: Head, done: Done) -> bool:
+        """Send the call of a request, if it is a plain read that another agent answers."""
+        read = self.plain_read(head)
+        if read is None:
+            return False
+        return read.forward(self._reads, partial(self.answered, head, read, self._pipeline.now(), done))
+
+    def answered(
+        self, head: Head, read: PlainRead[Response], began: float, done: Done, outcome: bytes | RPCError | None
+    ) -> None:
+        """Tell `done` what the outcome of its call means."""
+        answer, last_contact = head.answer, None
+        if isinstance(outcome, bytes) and answer is not None and answer.reply is not None:
+            last_contact = answer.reply.last_contact_of(outcome)
+        if last_contact is None or 0 < read.request.max_stale_duration < last_contact:
+            answer, last_contact = (None, 0) if outcome is None else self._render(head, read, outcome)
+        if answer is None:
+            done(head)
+            return
+        assert isinstance(head.target, Target) and head.target.route is not None
+        self._pipeline.measure(head.target.route.pattern, answer.status, began)
+        done(answer.dated(self._date(), last_contact))
+
+    def _render(
+        self, head: Head, read: PlainRead[Response], outcome: bytes | RPCError
+    ) -> tuple[CachedAnswer | None, int]:
+        """The handler's answer, kept if the request is; and the reply's `LastContact`."""
+        kept: KeptReply | None = None
+        reply = None
+        try:
+            reply, kept = read.decoded(outcome)
+            response = read.result(reply)
+        except NotPlain:
+            return None, 0
+        except Exception as error:
+            request = _request(head)
+            assert request is not None
+            response = self._pipeline.failed(request, error)
+        accepts = head.headers.get("accept-encoding", "")
+        parts = rendered(self._pipeline.dressed(response), keep_alive=True, accepts=accepts, method="GET")
+        answer = CachedAnswer(None, *parts, reply=kept)
+        if head.cacheable and answer.status in CACHED_STATUSES and self._cache.admits(answer, head.answer):
+            head.answer = answer
+        return answer, getattr(reply, "last_contact", 0)
+
+
+def _request(head: Head) -> Request | None:
+    """Without the client's address: a cached request is that of all who send its bytes."""
+    target = head.target
+    if not isinstance(target, Target) or target.query is None:
+        return None
+    return Request(head.method, target.path, target.query, head.headers, b"", "", head.length)

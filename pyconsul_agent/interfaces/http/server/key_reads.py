@@ -1,0 +1,199 @@
+"""`GET /v1/kv/KEY` as a plain read (`agent.plain_reads`): from the request's bytes to those of the answer.
+
+Programs read more keys than could be cached, but in few *forms*: what follows the key (parameters and headers). For
+each form the real handler is run on a sample; that gives the call and the heads of the answers as templates, and shows
+whether `_json` writes what the handler writes. Only keys are taken that need no escaping in a path or in JSON.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import b2a_base64
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from pyconsul_agent.agent.plain_reads import Reads
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
+from pyconsul_agent.interfaces.http.server.forwarded import Done, ForwardedReads
+from pyconsul_agent.interfaces.http.server.head import Head, milliseconds
+from pyconsul_agent.interfaces.http.server.message import Response
+from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
+from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.methods import KVS_GET
+from pyconsul_agent.structs.requests import IndexedDirEntries
+from pyconsul_agent.wire import gojson
+from pyconsul_agent.wire.plain_reads import decode_key_reply, key_call, split_key_call
+
+ROUTE = "/v1/kv/"
+BEGINNING = b"GET /v1/kv/"
+ENTRIES_MAX = 512
+"""Of forms, and of recent requests."""
+BODY_BYTES_MAX = 8 * 1024
+"""Longer answers are cached as those of other routes are."""
+
+_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
+_PARAMETER = rb"(?:raw|stale|dc|token)(?:=[\w-]*+)?"
+_KEY = re.compile(rb"%b(?:/%b)*+/?(?=(?:\?%b(?:&%b)*+)? )" % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER))
+_NUMBERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
+_SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
+
+
+@dataclass(frozen=True, slots=True)
+class _Form:
+    """`found` and `absent` take index, milliseconds of last contact, date, length and body."""
+
+    sample: Head
+    secret: str
+    stale: bool
+    raw: bool
+    before_key: bytes
+    after_key: bytes
+    found: bytes
+    absent: bytes
+    body_bytes_max: int
+
+
+class _KeyRead:
+    """A request; `body` shows the row `shown`, and `decoded` is what `reply` says."""
+
+    __slots__ = ("body", "decoded", "form", "key", "reply", "shown")
+
+    def __init__(self, form: _Form, key: bytes) -> None:
+        self.form = form
+        self.key = key
+        self.shown: DirEntry | None = None
+        self.body = self.reply = b""
+        self.decoded: tuple[DirEntry | int, int] | None = None
+
+
+class KeyReads:
+    """Of one HTTP server."""
+
+    def __init__(
+        self, reads: Reads, others: ForwardedReads, pipeline: Pipeline, cache: RequestCache, date: Callable[[], bytes]
+    ) -> None:
+        self._reads = reads
+        self._others = others
+        self._pipeline = pipeline
+        self._cache = cache
+        self._date = date
+        self._reloads = pipeline.reloads
+        self._forms: dict[bytes, _Form | bool] = {}
+        self._recent: dict[bytes, _KeyRead | bool] = {}
+        """False, in both: not for this path."""
+
+    def take(self, data: bytes, done: Done) -> bytes | bool:
+        """The answer to a request that starts with BEGINNING; else whether it was forwarded, for `done` to be told."""
+        pipeline, reads = self._pipeline, self._reads
+        if self._reloads != pipeline.reloads:
+            self._reloads = pipeline.reloads
+            self._forms.clear()
+            self._recent.clear()
+        read = self._recent.get(data)
+        if read is None:
+            read = self._parse(data)
+        if not isinstance(read, _KeyRead):
+            return False
+        form = read.form
+        found = reads.key(read.key, form.secret, form.stale)
+        if found is None:
+            if not reads.forwards(form.stale):
+                return False
+            call = key_call(form.before_key, read.key, form.after_key)
+            reads.forward(KVS_GET.name, call, partial(self._answered, data, read, pipeline.now(), done))
+            return True
+        answer = self._answer(data, read, found, reads.last_contact() if form.stale else 0)
+        if answer is None:
+            return False
+        pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
+        return answer
+
+    def _answer(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:
+        """None for a value that is too long."""
+        form, contact_ms = read.form, last_contact and milliseconds(last_contact)
+        if isinstance(found, int):
+            return form.absent % (found, contact_ms, self._date(), 0, b"")
+        if found is not read.shown:
+            body = found.value or b"" if form.raw else _json(found)
+            if len(body) > form.body_bytes_max or found.key != read.key:
+                self._remember(data, False)
+                return None
+            read.shown, read.body = found, body
+        return form.found % (found.modify_index or 1, contact_ms, self._date(), len(read.body), read.body)
+
+    def _answered(
+        self, data: bytes, read: _KeyRead, began: float, done: Done, outcome: bytes | RPCError | None
+    ) -> None:
+        if isinstance(outcome, bytes):
+            if outcome != read.reply:
+                read.reply, read.decoded = outcome, decode_key_reply(outcome)
+            if read.decoded is not None and (answer := self._answer(data, read, *read.decoded)) is not None:
+                self._pipeline.measure(ROUTE, 404 if isinstance(read.decoded[0], int) else 200, began)
+                done(answer)
+                return
+            read.reply, read.decoded = b"", None  # it may be long
+        head = Head()
+        head.method, head.hosts, head.headers = "GET", 1, read.form.sample.headers
+        head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
+        if (plain := self._others.plain_read(head)) is None:
+            done(head)
+        else:
+            self._others.answered(head, plain, began, done, outcome)
+
+    # --- requests and their forms ---------------------------------------------------------------------------------
+
+    def _parse(self, data: bytes) -> _KeyRead | bool:
+        key = _KEY.match(data, len(BEGINNING)) if len(data) <= self._cache.bytes_max else None
+        if key is None:
+            return False
+        rest = data[key.end() :]
+        form = self._forms.get(rest)
+        if form is None:
+            parsed = self._cache.parse(data)
+            if parsed is None or not self._cache.came_before(rest):
+                return False
+            if len(self._forms) >= ENTRIES_MAX:
+                self._forms.clear()
+            form = self._forms[rest] = self._form(*parsed) or False
+        read = isinstance(form, _Form) and _KeyRead(form, key[0])
+        self._remember(data, read)
+        return read
+
+    def _remember(self, data: bytes, read: _KeyRead | bool) -> None:
+        if len(self._recent) >= ENTRIES_MAX:
+            self._recent.clear()
+        self._recent[data] = read
+
+    def _form(self, head: Head, raw_target: str) -> _Form | None:
+        target = head.target = self._pipeline.locate(raw_target, "GET")
+        read = None if self._pipeline.blocks_any_of(ROUTE) else self._others.plain_read(head)
+        if read is None or read.method is not KVS_GET or not isinstance(target, Target) or target.query is None:
+            return None
+        raw = "raw" in target.query
+        present = read.result(IndexedDirEntries(index=_SAMPLE.modify_index, known_leader=True, entries=(_SAMPLE,)))
+        found, absent = self._template(present), self._template(read.result(IndexedDirEntries(known_leader=True)))
+        call = split_key_call(read.encoded())
+        if call is None or not found or not absent or present.body != (_SAMPLE.value if raw else _json(_SAMPLE)):
+            return None
+        limit = GZIP_BYTES_MIN - 1 if accepts_gzip(head.headers.get("accept-encoding", "")) else BODY_BYTES_MAX
+        return _Form(head, read.request.token, read.request.allow_stale, raw, call[0], call[2], found, absent, limit)
+
+    def _template(self, response: Response) -> bytes:
+        """Empty if configured headers stand in the way."""
+        before, _ = rendered(self._pipeline.dressed(response), keep_alive=True, accepts="", method="GET")
+        if _NUMBERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
+            return b""
+        return _NUMBERS.sub(rb"\1%d", before.replace(b"%", b"%%")) + b"%b\r\nContent-Length: %d\r\n\r\n%b"
+
+
+def _json(row: DirEntry) -> bytes:
+    value = b'"%b"' % b2a_base64(row.value, newline=False) if row.value else b"null"
+    if row.session:
+        value += b',"Session":%b' % gojson.encode(row.session)
+    return b'[{"LockIndex":%d,"Key":"%b","Flags":%d,"Value":%b,"CreateIndex":%d,"ModifyIndex":%d}]' % (
+        row.lock_index, row.key, row.flags, value, row.create_index, row.modify_index,
+    )  # fmt: skip

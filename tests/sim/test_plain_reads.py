@@ -1,0 +1,238 @@
+"""The fast path of reads (`agent.plain_reads`) in whole agents: the general path's answers."""
+
+import asyncio
+import json
+import random
+from collections import Counter
+
+import pytest
+
+from pyconsul_agent.interfaces.dns.server import DNSServer
+from pyconsul_agent.interfaces.http.server.connection import Connection
+from pyconsul_agent.server import plain_reads
+from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.wire import dns
+from testbed.acl_cluster import ROOT, rule
+from testbed.example_cluster import PLACES, WARM, example
+
+ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+SOME = rule("key_prefix", "a", "read") + rule("node", "n1", "read") + rule("service", "web", "read")
+LONG_KEY = "a/" + "k" * 300
+VALUES = {"a": b"1", "a/empty": b"", "a/b/": b"\xff<>", "a/big": b"x" * 2000, "a/%3Cb%3E": b"2", LONG_KEY: b"3"}
+VALUES |= {"b": b"\xabLastContact\x01", "a/huge": random.Random(1).randbytes(300_000)}
+NAMES = {"/v1/catalog/node/": "n1", "/v1/catalog/node-services/": "n1", "/v1/health/node/": "n1"}
+NAMES |= {"/v1/health/state/": "any", "/v1/kv/": "a"}
+UNUSUAL = [
+    *(f"/v1/kv/{key}" for key in (*VALUES, "a/locked", "a/none", "", "a//b", "a/../b")),
+    "/v1/kv/a?raw", "/v1/kv/a/empty?raw&stale", "/v1/kv/a?dc=dc1", "/v1/kv/a?dc=dc9", "/v1/kv/a?pretty",
+    "/v1/kv/b?recurse&stale", "/v1/kv/?keys&separator=/", "/v1/kv/a?token=unknown", "/v1/kv/a?ns=x",
+    "/v1/catalog/nodes?dc=", "/v1/catalog/nodes?filter=Nope==1", "/v1/catalog/nodes?filter=Node==n1",
+    "/v1/health/service/web?passing", "/v1/health/service/web?passing=maybe", "/v1/health/service/",
+]  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def counts(monkeypatch):
+    """How many tasks answered HTTP and DNS, and how many reads came over RPC: in all, and to the dispatcher."""
+    found = Counter()
+
+    def spy(owner, name, label, only=lambda arguments: True):
+        real = getattr(owner, name)
+
+        def counted(self, *arguments):
+            found[label] += only(arguments)
+            return real(self, *arguments)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    def is_ours(arguments):
+        return arguments[0].startswith("KVS.") or b"\xa3web" in arguments[1] or b"\xa2n1" in arguments[1]
+
+    spy(Connection, "_answer_all", "tasks")
+    spy(DNSServer, "_answer_datagram", "tasks")
+    spy(Dispatcher, "serve", "tasks", is_ours)
+    spy(plain_reads.ServerReads, "serve", "calls", is_ours)
+    return found
+
+
+def shown(answer):
+    """All of an answer but what the time decides."""
+    timed = ("date", "x-consul-lastcontact")
+    headers = [(name, name in timed or text) for name, text in answer.headers.items() if name != "connection"]
+    return answer.status, headers, answer.body
+
+
+EVERYWHERE = pytest.mark.parametrize("place", PLACES)
+
+
+# --- equal answers --------------------------------------------------------------------------------------------------
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("secured", [False, True])
+def test_every_route_answers_as_the_general_path_does(place, secured, counts):
+    async def scenario(site):
+        for key, value in VALUES.items():
+            await site.api.ok(f"PUT /v1/kv/{key}?flags=18446744073709551615", value)
+        session = await site.api.ok("PUT /v1/session/create", {})
+        await site.api.ok(f"PUT /v1/kv/a/locked?acquire={session['ID']}", "held")
+        tokens = [ROOT, await site.api.token(SOME)] if secured else []
+        await asyncio.sleep(1)
+        node = site.place(place)
+        routes = [each.pattern for each in node.agent._pipeline._table.routes if each.state in ("kv", "catalog")]
+        usual = [each + NAMES.get(each, "web") * each.endswith("/") + how for each in routes for how in ("", "?stale")]
+        assert len(usual) >= 26
+        line = await site.line(node)
+        for headers in [f"X-Consul-Token: {token}\r\n" for token in tokens] or ["", "Accept-Encoding: gzip\r\n"]:
+            for path in (*usual, *UNUSUAL):
+                with site.general_path(node):
+                    wanted = shown(await (await site.line(node)).get(path, headers + "Connection: close\r\n"))
+                tasks = []
+                for _ in range(WARM):
+                    counts.clear()
+                    assert shown(await line.get(path, headers)) == wanted, (path, headers)
+                    tasks.append(counts["tasks"])
+                assert path not in usual or 0 in tasks, path
+
+    flags = {"acl": ACLS, "tls": True, "present_version": "1.16.4"} if secured else {}
+    example(scenario, http_config={"response_headers": {"X-Share": "100%d"}}, **flags)
+
+
+def question(name, kind=dns.A):
+    return dns.pack(dns.Message(7, dns.RD, (name, kind, dns.IN)))
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("stale", [True, False])
+def test_dns_answers_as_the_general_path_does_and_follows_the_catalog(place, stale, counts):
+    def records(reply):
+        return reply.flags, set(reply.answers), [each.type for each in reply.authority], set(reply.additional)
+
+    async def scenario(site):
+        await site.register(1, name="alias", address="n2.node.consul")
+        node = site.place(place)
+        api = site.at(node)
+        for status, healthy in (("passing", 2), ("critical", 1)):
+            await site.register(2, status)
+            await asyncio.sleep(1)
+            for name in ("WEB.service", "n1.node", "none.service", "alias.service", "web.service.dc9"):
+                for kind in (dns.A, dns.SRV, dns.AAAA):
+                    with site.general_path(node):
+                        wanted = records(await api.resolve(question(f"{name}.consul.", kind)))
+                    for _ in range(3):
+                        assert records(await api.resolve(question(f"{name}.consul.", kind))) == wanted
+            counts.clear()
+            orders = {tuple((await api.resolve(question("web.service.consul."))).answers) for _ in range(20)}
+            assert len(orders) == healthy and counts["tasks"] < 10
+
+    example(scenario, dns_config={"allow_stale": stale})
+
+
+@pytest.mark.parametrize("place", ["follower", "client before follower"])
+@pytest.mark.parametrize("path", ["/v1/kv/a?stale", "/v1/health/service/web?stale"])
+def test_a_stale_answer_tells_its_present_age_and_that_the_leader_is_lost(place, path):
+    async def scenario(site):
+        line = await site.line(site.place(place))
+        assert (await line.warm(path)).headers["x-consul-knownleader"] == "true"
+        for other in site.site.cluster.servers:
+            site.site.world.network.cut(site.follower.ip, other.ip)
+        for age_ms in range(500, 3500, 500):
+            await asyncio.sleep(0.5)
+            headers = (await line.get(path)).headers
+            assert age_ms <= int(headers["x-consul-lastcontact"]) < age_ms + 400
+        assert headers["x-consul-knownleader"] == "false"
+
+    example(scenario)
+
+
+@EVERYWHERE
+def test_answers_follow_the_rights_of_their_token_and_the_default_token(place):
+    async def scenario(site):
+        secret, node = await site.api.token(SOME), site.place(place)
+        await asyncio.sleep(1)
+        line = await site.line(node)
+
+        async def seen():
+            key, rows = await line.warm("/v1/kv/a"), await line.warm("/v1/health/service/web")
+            names = [await site.at(node).resolve(question("web.service.consul.")) for _ in range(WARM)]
+            return key.status, len(json.loads(rows.body)), len(names[-1].answers)
+
+        assert await seen() == (403, 0, 0)
+        await site.at(node).ok("PUT /v1/agent/token/default", {"Token": secret})
+        assert await seen() == (200, 1, 1)
+        await site.api.change(secret, "")
+        await asyncio.sleep(1)
+        assert await seen() == (403, 0, 0)
+
+    example(scenario, acl=ACLS)
+
+
+def test_blocked_endpoints_and_rate_limits_hold_for_repeated_requests():
+    async def scenario(site):
+        line = await site.line(site.follower)
+        assert [(await line.warm(f"/v1/kv/{key}")).status for key in ("a", "private/a")] == [200, 403]
+        line = await site.line(site.client)
+        assert [(await line.get("/v1/catalog/nodes")).status for _ in range(40)][-1] == 429
+
+    example(scenario, http_config={"block_endpoints": ["/v1/kv/private"]}, limits={"rpc_rate": 1, "rpc_max_burst": 20})
+
+
+# --- connections and failures ---------------------------------------------------------------------------------------
+
+
+def test_requests_behind_a_forwarded_one_are_answered_in_order_also_after_a_half_close():
+    async def scenario(site):
+        line = await site.line(site.place("client before leader"))
+        await line.warm("/v1/kv/a?raw")
+        site.site.world.network.set_link(site.client.ip, site.leader.ip, latency_s=0.04, latency_sigma=0)
+        for path in ("/v1/kv/a?raw", "/v1/nothing", "/v1/kv/a?raw"):
+            line.send(path)
+            await asyncio.sleep(0.01)
+        assert [(await line.answer()).status for _ in range(3)] == [200, 404, 200]
+        line.send("/v1/kv/a?raw")
+        line.writer.write_eof()
+        assert (await line.answer()).body == b"1" and await line.reader.read() == b""
+
+    example(scenario)
+
+
+@pytest.mark.parametrize("place", ["follower", "client", "client before follower"])
+def test_a_read_under_way_outlives_the_leader(place):
+    async def scenario(site):
+        line = await site.line(site.place(place))
+        await line.warm("/v1/kv/a?raw")
+        site.leader.process.pause()
+        line.send("/v1/kv/a?raw")
+        await asyncio.sleep(0.1)
+        site.leader.kill()
+        assert (await line.answer()).body == b"1"
+
+    example(scenario)
+
+
+def test_a_silent_server_is_waited_for_once():
+    async def scenario(site):
+        line = await site.line(site.place("client before follower"))
+        await line.warm("/v1/kv/a")
+        await asyncio.sleep(0.5)
+        site.follower.process.stall(3)
+        began = site.site.env.clock.monotonic()
+        answer = await line.get("/v1/kv/a")
+        assert (answer.status, answer.body) == (500, b"rpc error making call: i/o timeout")
+        assert 1 <= site.site.env.clock.monotonic() - began < 1.1
+        await asyncio.sleep(3)
+
+    example(scenario, limits={"rpc_client_timeout": "1s"})
+
+
+def test_equal_reads_of_one_turn_share_a_call(counts):
+    async def scenario(site):
+        lines = [await site.line(site.follower) for _ in range(20)]
+        await lines[0].warm("/v1/kv/a?raw")
+        site.follower.process.stall(0.05)
+        counts.clear()
+        answers = await asyncio.gather(*(line.get("/v1/kv/a?raw") for line in lines))
+        assert {answer.body for answer in answers} == {b"1"}
+        assert +counts == {"calls": 1}
+
+    example(scenario)
