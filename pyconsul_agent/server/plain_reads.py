@@ -66,6 +66,7 @@ class ServerReads:
         self._dispatcher = dispatcher
         self._limiter = limiter
         self._tokens = tokens
+        self._has_acls = core.config.acl is not None
         self._key_replies = KeyReplies()
         self._key_calls: dict[tuple[bytes, bytes], Any] = {}
         """Calls of `KVS.Get` by their bytes around the key."""
@@ -90,10 +91,11 @@ class ServerReads:
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         if self._limiter.limits_reads or not self._dispatcher.answers_reads(stale):
             return None
-        rights = self._rights(secret)
-        if rights is None or not rights.key_read(key) or (stale and not self._raft.leader_address):
+        if self._has_acls and ((rights := self._rights(secret)) is None or not rights.key_read(key)):
             return None
-        return self._store.tables.kvs.get(key) or max(1, self._store.index(kv.KVS, kv.TOMBSTONES))
+        if stale and not self._raft.leader_address:
+            return None
+        return self._store.tables.kvs.rows.get(key) or max(1, self._store.index(kv.KVS, kv.TOMBSTONES))
 
     def answer(self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
         if method.name not in METHODS or self._conditions(method.name, request) is None:
