@@ -28,6 +28,11 @@ RUN groupadd --system --gid 850 pyconsul \
  && mkdir -p /data /config /consul/data /consul/config \
  && chown pyconsul:pyconsul /data /config /consul/data /consul/config
 COPY --from=build /opt/pyconsul /opt/pyconsul
+# Base images come without bytecode of the standard library, and the agent's user cannot write it: every start and every
+# health check would compile it anew. An import by root leaves that of the modules in use.
+RUN PYTHONDONTWRITEBYTECODE= /opt/pyconsul/bin/python3 -c 'import concurrent.futures.thread, ctypes, secrets, \
+encodings.ascii, encodings.idna, http.client, shutil, \
+pyconsul_agent.app.process, pyconsul_agent.cli.main, pyconsul_agent.cli.commands.agent, pyconsul_agent.cli.commands.healthcheck'
 COPY docker/official.json /opt/pyconsul/
 COPY docker/start /bin/
 COPY docker/check-container /bin/check-http
