@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.structs.catalog import Node, NodeService
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 
@@ -153,6 +153,15 @@ class LocalState:
             service, token, from_config=from_config, given_tags=tags, has_new_tags=is_news
         )
         self._notify(service.id)
+
+    def set_proxy(self, identity: str, proxy: ConnectProxyConfig) -> None:
+        """Exchange the proxy settings of a live service. Watchers are told even if they are the same."""
+        entry = self.services.get(identity)
+        if entry is None or entry.deleted:
+            return
+        if entry.service.proxy != proxy:
+            entry.service, entry.in_sync = replace(entry.service, proxy=proxy), False
+        self._notify(identity)
 
     def remove_service(self, identity: str) -> bool:
         """Mark a service and its checks for removal; False if there is none."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.runners import (
@@ -86,9 +87,11 @@ class Registry:
         *,
         sidecar_ports: tuple[int, int] = sidecars.PORTS,
         synced: Callable[[], Awaitable[None]] | None = None,
+        central: CentralConfig | None = None,
     ) -> None:
         """`synced` waits for the catalog to have the changes so far."""
         self._synced = synced
+        self.central = central
         self.state = state
         self.sidecar_ports = sidecar_ports
         self._persistence = persistence
@@ -139,6 +142,8 @@ class Registry:
             result = work()
         finally:
             await self._persistence.kept(since)
+        if self.central is not None:
+            await self.central.answered()
         if self._synced is not None:
             await self._synced()
         return result
@@ -163,7 +168,7 @@ class Registry:
         for check in wanted:
             self._admit(check, from_config)
         present = {check.check_id: check for check in self.state.checks_of(service.id)}
-        self.state.add_service(service, token, from_config=from_config)
+        self.state.add_service(self._with_defaults(service), token, from_config=from_config)
         if persist and not from_config:
             self._persistence.save_service(service, token)
         for check in wanted:
@@ -184,6 +189,9 @@ class Registry:
                 replace_checks=replace_checks,
                 persist=persist,
             )
+
+    def _with_defaults(self, service: NodeService) -> NodeService:
+        return service if self.central is None else self.central.register(service)
 
     def sidecar_of(self, service: NodeService, token: str) -> sidecars.Sidecar | None:
         """The sidecar that a service asks for; one that is here already keeps its port. Raises ValueError."""
@@ -334,7 +342,7 @@ class Registry:
             if self.state.service(saved.service.id) is not None:
                 self._persistence.remove_service(saved.service.id)
                 continue
-            self.state.add_service(saved.service, saved.token)
+            self.state.add_service(self._with_defaults(saved.service), saved.token)
 
     def restore_checks(self) -> None:
         """The second half of `restore`."""

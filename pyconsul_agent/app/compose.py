@@ -185,6 +185,8 @@ class Agent:
             await self._encrypt()
         await self.delegate.start()
         self._tasks.start(self._registry.run(), "check reaper")
+        if self._registry.central is not None:
+            self._tasks.start(self._registry.central.run(), "central config")
         if self._containers is not None:
             self._tasks.start(self._containers.run(), "containers")
         self._tasks.start(self._metrics.run(self._gauges), "metrics")

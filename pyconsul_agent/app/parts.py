@@ -13,6 +13,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.cache_table import CacheLimits
+from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.checks.docker import Docker
 from pyconsul_agent.agent.checks.runners import Tools
 from pyconsul_agent.agent.containers.registration import Containers
@@ -201,6 +202,7 @@ def make_registry(
         log,
         sidecar_ports=(options.ports.sidecar_min_port, options.ports.sidecar_max_port),
         synced=sync.synced,
+        central=CentralConfig(state, node, log) if options.enable_central_service_config else None,
     )
 
 

@@ -18,7 +18,6 @@ WITHOUT_EFFECT = (
     "ui_config.metrics_provider_options_json",
     "ui_config.metrics_proxy",
     "connect.enable_mesh_gateway_wan_federation",
-    "enable_central_service_config",
     "addresses.grpc",
     "ports.proxy_min_port",
     "ports.proxy_max_port",

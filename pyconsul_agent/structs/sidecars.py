@@ -43,6 +43,8 @@ def sidecar_of(
     """The sidecar of `parent`. Raises ValueError when it cannot be registered, or no port of the range is free."""
     port = asked.port or _free_port(parent, taken, ports)
     proxy = asked.proxy or ConnectProxyConfig()
+    if parent.socket_path and not (proxy.local_service_address or proxy.local_service_port):
+        proxy = replace(proxy, local_service_socket_path=proxy.local_service_socket_path or parent.socket_path)
     proxy = replace(
         proxy,
         destination_service_name=proxy.destination_service_name or parent.service,

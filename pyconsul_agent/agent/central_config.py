@@ -1,0 +1,129 @@
+"""Keeps proxy-defaults and service-defaults merged into the proxies and gateways of this agent.
+
+The local state, and so the catalog, has the result. What was registered is kept here and on disk, for the next merge.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.central_config import merged_proxy, request_for
+from pyconsul_agent.structs.config_requests import ServiceConfigResponse
+from pyconsul_agent.structs.methods import CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
+
+FIRST_ANSWER_WAIT_S = 2.0
+"""How long a registration waits. compat: Consul refuses it when the servers do not answer."""
+PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
+
+
+class _Registration:
+    """A proxy as it was registered. Until `is_current`, `defaults` are those of its previous registration."""
+
+    def __init__(self, service: NodeService, defaults: ServiceConfigResponse | None) -> None:
+        self.service = service
+        self.defaults = defaults
+        self.is_current = False
+        self.task: asyncio.Task[None] | None = None
+
+
+class CentralConfig:
+    """One blocking query for each proxy, while `run` runs."""
+
+    def __init__(self, state: LocalState, caller: Caller, log: Log) -> None:
+        self._state = state
+        self._caller = caller
+        self._log = log
+        self._registrations: dict[str, _Registration] = {}
+        self._unanswered: dict[str, asyncio.Future[None]] = {}
+        self._changed = asyncio.Event()
+        state.watch(self._service_changed)
+
+    def register(self, service: NodeService) -> NodeService:
+        """Follow the defaults of a service that is being added; returns it with those known so far."""
+        before = self._forget(service.id)
+        if service.kind not in GATEWAYS and not (
+            service.kind == CONNECT_PROXY and service.proxy.destination_service_id
+        ):
+            return service
+        is_same = before is not None and request_for(before.service).name == request_for(service).name
+        defaults = before.defaults if before is not None and is_same else None
+        self._registrations[service.id] = _Registration(service, defaults)
+        self._unanswered[service.id] = asyncio.get_running_loop().create_future()
+        self._changed.set()
+        return service if defaults is None else replace(service, proxy=merged_proxy(service.proxy, defaults))
+
+    def is_pending(self, identity: str) -> bool:
+        """Whether the local state may still lack the defaults of this service."""
+        found = self._registrations.get(identity)
+        return found is not None and not found.is_current
+
+    async def answered(self) -> None:
+        """Wait until the servers have been asked about every registration so far, but only once for each."""
+        if waiting := dict(self._unanswered):
+            await asyncio.wait(waiting.values(), timeout=FIRST_ANSWER_WAIT_S)
+            for identity, future in waiting.items():
+                if self._unanswered.get(identity) is future:
+                    self._release(identity)
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        tasks: list[asyncio.Task[None]] = []
+        try:
+            while True:
+                await self._changed.wait()
+                self._changed.clear()
+                tasks = [task for task in tasks if not task.done()]
+                for identity, each in list(self._registrations.items()):
+                    if self._state.service(identity) is None:
+                        self._forget(identity)
+                    elif each.task is None:
+                        each.task = asyncio.create_task(self._follow(each), name=f"central config {identity}")
+                        tasks.append(each.task)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _service_changed(self, identity: str) -> None:
+        # Not forgotten at once: a reload removes every service and adds it again.
+        if identity in self._registrations and self._state.service(identity) is None:
+            self._changed.set()
+
+    def _forget(self, identity: str) -> _Registration | None:
+        self._release(identity)
+        found = self._registrations.pop(identity, None)
+        if found is not None and found.task is not None:
+            found.task.cancel()
+        return found
+
+    def _release(self, identity: str) -> None:
+        if (future := self._unanswered.pop(identity, None)) is not None:
+            future.set_result(None)
+
+    async def _follow(self, registration: _Registration) -> None:
+        service, state = registration.service, self._state
+        asked = replace(request_for(service), datacenter=state.node.datacenter)
+        index, pause_s, logged = 0, PAUSE_MIN_S, ""
+        while (entry := state.services.get(service.id)) is not None:
+            token = state.secret_of(entry.token, from_config=entry.from_config)
+            try:
+                defaults = await self._caller.call(
+                    CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG, replace(asked, token=token, min_query_index=index)
+                )
+            except ConsulError as error:
+                if str(error) != logged:
+                    self._log.warn("Cannot read central configuration", service=service.id, error=str(error))
+                index, pause_s, logged = 0, min(2 * pause_s, PAUSE_MAX_S), str(error)
+            else:
+                index, pause_s, logged = max(defaults.index, 1), PAUSE_MIN_S, ""
+                registration.defaults, registration.is_current = defaults, True
+                state.set_proxy(service.id, merged_proxy(service.proxy, defaults))
+            self._release(service.id)
+            await asyncio.sleep(pause_s)

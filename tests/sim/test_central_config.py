@@ -1,0 +1,68 @@
+"""Agents merge proxy-defaults and service-defaults into their sidecars."""
+
+import asyncio
+
+import pytest
+
+from testbed.acl_cluster import simulate
+
+REGISTER, SIDECAR = "PUT /v1/agent/service/register", "GET /v1/agent/service/web-sidecar-proxy"
+OWN = {"both": "own", "map": {"a": "own"}}
+PROXY = {"Config": OWN, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}
+WEB = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Proxy": PROXY}}}
+GLOBAL = {"Kind": "proxy-defaults", "Name": "global", "Config": {"both": "central", "map": {"b": "central"}}}
+MERGED = {"both": "own", "map": {"a": "own", "b": "central"}}
+
+
+@pytest.mark.parametrize("on_client", [False, True])
+def test_defaults_are_merged_at_registration_and_followed(on_client):
+    async def scenario(site):
+        server = await site.server()
+        api = await site.client(server) if on_client else server
+        await api.ok("PUT /v1/config", GLOBAL)
+        await api.ok(REGISTER, WEB)
+        first = await api.ok(SIDECAR)
+        (listed,) = await api.ok("GET /v1/catalog/service/web-sidecar-proxy")
+        assert first["Proxy"]["Config"] == listed["ServiceProxy"]["Config"] == MERGED
+
+        waiting = asyncio.create_task(api.ok(f"{SIDECAR}?hash={first['ContentHash']}"))
+        upstreams = {"Defaults": {"Limits": {"MaxConnections": 7}, "MeshGateway": {"Mode": "none"}}}
+        entry = {"Kind": "service-defaults", "Name": "web", "Protocol": "http", "UpstreamConfig": upstreams}
+        await api.ok("PUT /v1/config", entry)
+        proxy = (await waiting)["Proxy"]
+        assert proxy["Config"] == {**MERGED, "protocol": "http"}
+        assert proxy["Upstreams"][0]["Config"] == {"limits": {"MaxConnections": 7}}
+        assert proxy["Upstreams"][0]["MeshGateway"] == {"Mode": "none"}
+
+        await api.ok("DELETE /v1/config/service-defaults/web")
+        await api.ok("DELETE /v1/config/proxy-defaults/global")
+        await asyncio.sleep(2)
+        assert (await api.ok(SIDECAR))["Proxy"]["Config"] == OWN
+
+        await api.ok("PUT /v1/agent/service/deregister/web")
+        assert not [task for task in asyncio.all_tasks() if "web-sidecar-proxy" in task.get_name()]
+
+    simulate(scenario)
+
+
+def test_a_sidecar_that_is_registered_without_servers_gets_its_defaults_later():
+    async def scenario(site):
+        off = {"enabled": False}
+        server, client = await site.server(acl=off), await site.agent("client", acl=off)
+        await server.ok("PUT /v1/config", GLOBAL)
+        await client.ok(REGISTER, WEB)
+        assert (await client.ok(SIDECAR))["Proxy"]["Config"] == OWN
+        await client.ok(f"PUT /v1/agent/join/{server.node.ip}")
+        await asyncio.sleep(15)
+        assert (await client.ok(SIDECAR))["Proxy"]["Config"] == MERGED
+
+    simulate(scenario)
+
+
+def test_the_sidecar_of_a_service_on_a_unix_socket_forwards_to_that_socket():
+    async def scenario(site):
+        api = await site.server()
+        await api.ok(REGISTER, {"Name": "web", "SocketPath": "/run/web", "Connect": {"SidecarService": {}}})
+        assert (await api.ok(SIDECAR))["Proxy"]["LocalServiceSocketPath"] == "/run/web"
+
+    simulate(scenario)
