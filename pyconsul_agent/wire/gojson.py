@@ -68,6 +68,8 @@ def render(value: Any) -> Any:
         return {_utf8(key): render(value[key]) for key in sorted(value, key=_sort_key)}
     if isinstance(value, int):
         return int(value)
+    if kind is _Number:  # part of something that has been rendered before
+        return value
     raise TypeError(f"cannot be written as JSON: {kind.__name__}")
 
 

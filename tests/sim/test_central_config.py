@@ -59,6 +59,17 @@ def test_a_sidecar_that_is_registered_without_servers_gets_its_defaults_later():
     simulate(scenario)
 
 
+def test_a_proxy_with_a_zero_in_its_config_is_listed():
+    async def scenario(site):
+        api, config = await site.server(), {"local_request_timeout_ms": 0, "tiny": 1e-9}
+        await api.ok("PUT /v1/config", {**GLOBAL, "Config": config})
+        await api.ok(REGISTER, WEB)
+        for shown in (await api.ok(SIDECAR), (await api.ok("GET /v1/agent/services"))["web-sidecar-proxy"]):
+            assert shown["Proxy"]["Config"] == OWN | config
+
+    simulate(scenario)
+
+
 def test_the_sidecar_of_a_service_on_a_unix_socket_forwards_to_that_socket():
     async def scenario(site):
         api = await site.server()
