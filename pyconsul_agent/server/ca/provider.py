@@ -61,6 +61,8 @@ def read_request(text: str) -> SigningRequest:
     # compat: agents with auto_encrypt trust this CA, and would take the holder of such a name for a server.
     of_servers = (f"server.{identity.datacenter}.", f"*.{identity.datacenter}.")
     for host in hosts:
+        if "/" in str(host.value):  # Envoy's RBAC takes any name of a certificate for its SPIFFE ID
+            raise ValueError(f"CSR SAN contains an invalid host name: {host.value}")
         if str(host.value).lower().startswith(of_servers):
             raise ValueError(f"CSR SAN contains a name that is reserved for servers: {host.value}")
     return SigningRequest(identity, key, hosts)
