@@ -20,16 +20,19 @@ class Status(enum.IntEnum):
     CANCELLED = 1
     UNKNOWN = 2
     INVALID_ARGUMENT = 3
+    NOT_FOUND = 5
+    PERMISSION_DENIED = 7
     RESOURCE_EXHAUSTED = 8
     ABORTED = 10
     UNIMPLEMENTED = 12
     INTERNAL = 13
     UNAVAILABLE = 14
+    UNAUTHENTICATED = 16
 
 
 _NAMES = {
     0: "OK", 1: "Canceled", 2: "Unknown", 3: "InvalidArgument", 8: "ResourceExhausted", 10: "Aborted",
-    12: "Unimplemented", 13: "Internal", 14: "Unavailable",
+    12: "Unimplemented", 13: "Internal", 14: "Unavailable", 5: "NotFound", 7: "PermissionDenied", 16: "Unauthenticated",
 }  # fmt: skip
 
 

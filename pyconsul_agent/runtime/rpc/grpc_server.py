@@ -1,4 +1,4 @@
-"""gRPC on the server port (first byte 8): calls with one request and any number of replies, over HTTP/2.
+"""gRPC over HTTP/2: calls with one request or a stream of them, and any number of replies.
 
 Knows no method: each is a function that gets the request's bytes and a way to send. Whatever is wrong with a call ends
 that call with a status; whatever is wrong with the frames ends the connection.
@@ -7,6 +7,7 @@ that call with a status; whatever is wrong with the frames ends the connection.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 
 from h2.errors import ErrorCodes
@@ -25,10 +26,16 @@ Send = Callable[[bytes], Awaitable[None]]
 """Sends whole messages, prefix included. Raises ConnectionLost when the caller has gone or does not read."""
 StreamMethod = Callable[[bytes, Send], Awaitable[None]]
 """Serves one call until it is over; a GRPCError is its status. It is cancelled when the caller has gone."""
+Receive = Callable[[], Awaitable[bytes | None]]
+"""The next request, None after the last. Raises GRPCError and ConnectionLost."""
+DuplexMethod = Callable[[Mapping[str, str], Receive, Send], Awaitable[None]]
+"""As a StreamMethod, for a call whose requests keep coming; it begins with the headers."""
 
 CALLS_MAX = 16_384
 """Of all connections together."""
 REQUEST_BYTES_MAX = 16 * 1024
+DUPLEX_REQUEST_BYTES_MAX = 512 * 1024
+"""Envoy lists all its extensions in a request."""
 REQUEST_TIMEOUT_S = 30.0
 """From the headers of a request to its end."""
 
@@ -37,17 +44,36 @@ class GRPCServer:
     """Serves connections with the methods by path."""
 
     def __init__(
-        self, clock: Clock, log: Log, methods: Mapping[str, StreamMethod], *, calls_max: int = CALLS_MAX
+        self,
+        clock: Clock,
+        log: Log,
+        methods: Mapping[str, StreamMethod],
+        *,
+        duplex: Mapping[str, DuplexMethod] | None = None,
+        calls_max: int = CALLS_MAX,
     ) -> None:
         self.clock = clock
         self.log = log
         self.methods = methods
+        self.duplex = duplex or {}
         self.calls_max = calls_max
         self.calls = 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """One connection, after its first byte. Raises DecodeError and ConnectionLost."""
         await _Connection(self, reader, writer, peer).run()
+
+
+class _Inbox:
+    """Requests of a duplex call. The peer's window opens only for what was taken, which bounds `unread`."""
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self.headers = headers
+        self.unread = bytearray()
+        self.cutter = MessageCutter(DUPLEX_REQUEST_BYTES_MAX)
+        self.messages: deque[bytes] = deque()
+        self.arrived = asyncio.Event()
+        self.ended = False
 
 
 class _Call:
@@ -61,6 +87,7 @@ class _Call:
         self.timer = timer
         self.task: asyncio.Task[None] | None = None
         self.began_answer = False
+        self.inbox: _Inbox | None = None
 
 
 class _Connection:
@@ -109,22 +136,35 @@ class _Connection:
             self._refuse(number, refusal)
             return
         timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self._late, number)
-        self._calls[number] = _Call(path, timer)
+        call = self._calls[number] = _Call(path, timer)
         self._server.calls += 1
+        if path in self._server.duplex:
+            timer.cancel()
+            call.inbox = _Inbox(headers)
+            self._begin(number, call)
+
+    def _begin(self, number: int, call: _Call) -> None:
+        call.task = self._tasks.start_task(self._serve(number, call), f"grpc {self._peer} stream {number}")
 
     def _refusal(self, path: str) -> GRPCError | None:
-        if path in self._server.methods:
+        paths = (*self._server.methods, *self._server.duplex)
+        if path in paths:
             if self._server.calls < self._server.calls_max:
                 return None
             self._server.log.warn("gRPC call limit reached", peer=self._peer)
             return GRPCError(Status.RESOURCE_EXHAUSTED, "too many calls")
         service, _, method = path.removeprefix("/").rpartition("/")
-        if any(known.startswith(f"/{service}/") for known in self._server.methods):
+        if any(known.startswith(f"/{service}/") for known in paths):
             return GRPCError(Status.UNIMPLEMENTED, f"unknown method {method} for service {service}")
         return GRPCError(Status.UNIMPLEMENTED, f"unknown service {service}")
 
     def _body(self, number: int, data: bytes, size: int) -> None:
         call = self._calls.get(number)
+        if call is not None and call.inbox is not None:
+            call.received += size
+            call.inbox.unread += data
+            call.inbox.arrived.set()
+            return
         if call is None or call.task is not None:
             self._http.credit(number, size)
             return
@@ -139,6 +179,9 @@ class _Connection:
 
     def _complete(self, number: int) -> None:
         call = self._calls.get(number)
+        if call is not None and call.inbox is not None:
+            call.inbox.ended = True
+            call.inbox.arrived.set()
         if call is None or call.task is not None:
             return
         call.timer.cancel()
@@ -147,7 +190,24 @@ class _Connection:
         if len(call.messages) != 1 or call.cutter.buffered:
             self._refuse(number, GRPCError(Status.INTERNAL, "the request is not one whole message"))
             return
-        call.task = self._tasks.start_task(self._serve(number, call), f"grpc {self._peer} stream {number}")
+        self._begin(number, call)
+
+    async def _receive(self, number: int, call: _Call, inbox: _Inbox) -> bytes | None:
+        while not inbox.messages:
+            if call.received:
+                inbox.messages += inbox.cutter.feed(bytes(inbox.unread))
+                inbox.unread.clear()
+                self._http.credit(number, call.received)
+                call.received = 0
+                await self._http.flush()
+            elif not inbox.ended:
+                inbox.arrived.clear()
+                await inbox.arrived.wait()
+            elif inbox.cutter.buffered:
+                raise GRPCError(Status.INTERNAL, "the last request is cut off")
+            else:
+                return None
+        return inbox.messages.popleft()
 
     def _late(self, number: int) -> None:
         self._http.reset(number)
@@ -182,7 +242,10 @@ class _Connection:
 
         status, text = int(Status.OK), ""
         try:
-            await self._server.methods[call.path](call.messages.pop(), send)
+            if (inbox := call.inbox) is not None:
+                await self._server.duplex[call.path](inbox.headers, lambda: self._receive(number, call, inbox), send)
+            else:
+                await self._server.methods[call.path](call.messages.pop(), send)
         except GRPCError as error:
             status, text = error.status, error.text
         except DecodeError as error:
@@ -200,7 +263,8 @@ class _Connection:
         await self._over(number)
 
     async def _over(self, number: int) -> None:
-        if self._calls.pop(number, None) is not None:
+        if (call := self._calls.pop(number, None)) is not None:
+            self._http.credit(number, call.received)
             self._server.calls -= 1
         await self._flush()
 
