@@ -21,6 +21,7 @@ ALLOWED: dict[str, set[str]] = {
     "acl": {"query", "wire", "structs", "errors"},
     "query": {"wire", "structs", "errors"},
     "watch": {"wire", "structs", "errors"},
+    "xds": {"wire", "structs", "errors"},
     "env": {"errors"},
     "telemetry": {"env", "structs", "errors", "version"},
     "config": {"env", "wire", "structs", "errors", "version"},
@@ -42,8 +43,8 @@ ALLOWED: dict[str, set[str]] = {
         "version",
     },
     "client": {"acl", "env", "telemetry", "runtime", "serf", "swim", "wire", "structs", "errors", "version"},
-    "agent": {"env", "telemetry", "serf", "acl", "query", "watch", "wire", "structs", "errors", "version"},
-    "interfaces": {"env", "telemetry", "agent", "acl", "query", "wire", "structs", "errors", "version"},
+    "agent": {"env", "telemetry", "serf", "acl", "query", "watch", "xds", "wire", "structs", "errors", "version"},
+    "interfaces": {"env", "telemetry", "agent", "acl", "query", "xds", "wire", "structs", "errors", "version"},
     "app": {
         "acl",
         "serf",
@@ -83,6 +84,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli": {"env", "config", "telemetry", "query", "watch", "wire", "structs", "errors", "version"},
     "cli.commands.acl": {"acl", "cli", "wire", "errors"},
     "cli.commands.connect_proxy": {"api", "cli", "proxy", "telemetry", "errors"},
+    "cli.commands.connect_envoy": {"cli", "xds", "errors"},
     "cli.commands.validate": {"app", "cli", "config", "errors"},
     "cli.commands.agent": {"app", "cli", "env", "config", "telemetry", "structs", "errors", "version"},
     "cli.commands.recover": {"app", "cli", "env", "telemetry", "errors"},
@@ -115,7 +117,7 @@ FOLDERS: dict[str, set[str]] = {
     "sim.raft": {"sim"},
 }
 SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
-PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch"}
+PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {
     "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
     "agent.outgoing.answer", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",

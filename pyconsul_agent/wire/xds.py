@@ -1,0 +1,127 @@
+"""Envoy's messages as Protocol Buffers.
+
+What is sent is written as documents with the field names of Envoy's API, and encoded by the table `xds_schema`.
+None is left out; durations are nanoseconds, enums their names, wrapped scalars their values; an `Any` has `@type`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from pyconsul_agent.wire.protobuf import MapOf, Message, Span, Sub, Text, Texts, Unsigned, bytes_field, number_field
+from pyconsul_agent.wire.xds_schema import ENUMS, MESSAGES
+
+Document = dict[str, Any]
+
+PATH = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
+TYPE_PREFIX = "type.googleapis.com/"
+CLUSTERS = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
+ENDPOINTS = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
+LISTENERS = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
+ROUTES = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
+
+
+def typed(message: str, document: Document) -> Document:
+    """A message inside an `Any`."""
+    return {"@type": TYPE_PREFIX + message, **document}
+
+
+def encode(message: str, document: Mapping[str, Any]) -> bytes:
+    """Raises KeyError for a name that is not in the table."""
+    fields = MESSAGES[message.removeprefix(TYPE_PREFIX)]
+    return b"".join(
+        _field(*fields[name], each)
+        for name, value in document.items()
+        if value is not None and name != "@type"
+        for each in (value if isinstance(value, list) else (value,))
+    )
+
+
+def _field(number: int, kind: str, value: Any) -> bytes:
+    match kind:
+        case "string":
+            return bytes_field(number, value.encode("utf-8", "replace"))
+        case "varint":
+            return number_field(number, value)
+        case "wrapper":
+            return bytes_field(number, number_field(1, value))
+        case "duration":
+            return Span(number, "").write(value)
+        case "any":
+            return bytes_field(number, value if isinstance(value, bytes) else packed(value["@type"], value))
+        case _ if kind in ENUMS:
+            return number_field(number, ENUMS[kind][value])
+        case _ if kind.startswith("map "):
+            entries = (_field(1, "string", key) + _field(2, kind[4:], each) for key, each in value.items())
+            return b"".join(bytes_field(number, entry) for entry in entries)
+        case _:
+            return bytes_field(number, encode(kind, value))
+
+
+def packed(type_url: str, document: Document) -> bytes:
+    """The bytes of an `Any`."""
+    return bytes_field(1, type_url.encode()) + bytes_field(2, encode(type_url, document))
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """`body` is `packed`. `fallback` is sent instead if Envoy rejects this one."""
+
+    version: str
+    body: bytes
+    fallback: Resource | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaResponse:
+    """Envoy's `DeltaDiscoveryResponse`."""
+
+    type_url: str
+    nonce: str
+    resources: Mapping[str, Resource]
+    removed: tuple[str, ...]
+
+    def encode(self) -> bytes:
+        """The message without a length."""
+        rows = [{"name": name, "version": each.version, "resource": each.body} for name, each in self.resources.items()]
+        return encode(
+            "envoy.service.discovery.v3.DeltaDiscoveryResponse",
+            {"resources": rows, "type_url": self.type_url, "nonce": self.nonce, "removed_resources": [*self.removed]},
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class EnvoyNode:
+    """Who asks. `version` is major and minor, None for a client that does not tell."""
+
+    id: str = ""
+    version: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaRequest:
+    """Envoy's `DeltaDiscoveryRequest`. With a nonce it acknowledges a response, or with `error` rejects it."""
+
+    type_url: str = ""
+    node: EnvoyNode = EnvoyNode()
+    subscribe: tuple[str, ...] = ()
+    unsubscribe: tuple[str, ...] = ()
+    initial_versions: Mapping[str, str] | None = None
+    nonce: str = ""
+    error: str | None = None
+
+
+_VERSION = Message(lambda major=0, minor=0: (major, minor), Unsigned(1, "major"), Unsigned(2, "minor"))
+_BUILD = Message(lambda version=None: version, Sub(1, "version", _VERSION))
+REQUEST = Message(
+    DeltaRequest,
+    Sub(1, "node", Message(EnvoyNode, Text(1, "id"), Sub(8, "version", _BUILD))),
+    Text(2, "type_url"),
+    Texts(3, "subscribe"),
+    Texts(4, "unsubscribe"),
+    MapOf(5, "initial_versions", Text(2, "value"), ""),
+    Text(6, "nonce"),
+    Sub(7, "error", Message(lambda message="": message, Text(2, "message"))),
+)

@@ -1,0 +1,201 @@
+"""The JSON that Envoy starts with: who it is, where its agent is, and what cannot be changed while it runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from pyconsul_agent.structs.proxy_rules import LOOPBACK
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import elements
+from pyconsul_agent.xds.settings import Settings
+
+AGENT, ADMIN, BACKEND = "local_agent", "self_admin", "prometheus_backend"
+SINKS = (
+    ("envoy_statsd_url", "envoy.stat_sinks.statsd", "envoy.config.metrics.v3.StatsdSink"),
+    ("envoy_dogstatsd_url", "envoy.stat_sinks.dog_statsd", "envoy.config.metrics.v3.DogStatsdSink"),
+)
+LABEL = "[^.]+"
+CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datacenter", "routing_type", "trust_domain")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bootstrap:
+    """`agent` and `admin` are Envoy's addresses; `tls` is the common TLS context towards the agent."""
+
+    proxy_id: str
+    service: str
+    datacenter: str
+    token: str = field(repr=False)
+    agent: Document
+    tls: Document | None
+    admin: Document
+    admin_log: str
+    envoy_version: str
+    deprecated_tags: bool
+    scrape_path: str
+    backend_port: str
+
+
+def parse_address(text: str) -> Document:
+    """`IP:port` or `unix:///path`. Raises ValueError."""
+    if text.startswith("unix://"):
+        return {"pipe": {"path": text.removeprefix("unix://")}}
+    host, colon, port = text.rpartition(":")
+    if not colon or not port.isdecimal():
+        raise ValueError(f'"{text}" is not host:port')
+    return elements.address(host.strip("[]"), int(port))
+
+
+def document(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
+    """`settings` are the proxy's `config`. Raises ValueError."""
+    settings.refuse("envoy_bootstrap_json_tpl")
+    clusters, listeners = _admin_paths(given, settings)
+    static = {
+        "clusters": [_agent_cluster(given), *clusters, *_objects(settings, "envoy_extra_static_clusters_json")],
+        "listeners": [*listeners, *_objects(settings, "envoy_extra_static_listeners_json")],
+    }
+    tags = {
+        "stats_tags": [*_name_tags(given.deprecated_tags), *_fixed_tags(given, settings)],
+        "use_all_default_tags": True,
+    }
+    agent = {
+        "initial_metadata": [{"key": "x-consul-token", "value": given.token}],
+        "envoy_grpc": {"cluster_name": AGENT},
+    }
+    flush_ns = settings.duration_ns("envoy_stats_flush_interval")
+    return _without_empty(
+        admin={"access_log_path": given.admin_log, "address": given.admin},
+        node={
+            "cluster": given.service,
+            "id": given.proxy_id,
+            "metadata": {"namespace": "default", "envoy_version": given.envoy_version},
+        },
+        static_resources=_without_empty(**static),
+        stats_sinks=[*_sinks(settings, environ), *_objects(settings, "envoy_extra_stats_sinks_json")],
+        stats_config=next(iter(_objects(settings, "envoy_stats_config_json")), tags),
+        stats_flush_interval=flush_ns and f"{flush_ns / 1e9:.3f}s",
+        tracing=next(iter(_objects(settings, "envoy_tracing_json")), None),
+        dynamic_resources={
+            "lds_config": elements.BY_ADS,
+            "cds_config": elements.BY_ADS,
+            "ads_config": {"api_type": "DELTA_GRPC", "transport_api_version": "V3", "grpc_services": agent},
+        },
+    )
+
+
+def _without_empty(**fields: Any) -> Document:
+    return {name: value for name, value in fields.items() if value}
+
+
+def _objects(settings: Settings, key: str) -> list[Any]:
+    """JSON objects with commas between them."""
+    try:
+        return list(json.loads(f"[{settings.text(key)}]"))
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{key} is not JSON: {error}") from None
+
+
+def _address_of(key: str, text: str) -> Document:
+    try:
+        return parse_address(text)
+    except ValueError as error:
+        raise ValueError(f"{key}: {error}") from None
+
+
+def _cluster(name: str, at: Document) -> Document:
+    return {
+        "name": name,
+        "ignore_health_on_host_removal": False,
+        "connect_timeout": "1s",
+        "type": "STATIC",
+        "loadAssignment": {"clusterName": name, "endpoints": [{"lbEndpoints": [{"endpoint": {"address": at}}]}]},
+    }
+
+
+def _agent_cluster(given: Bootstrap) -> Document:
+    cluster = {**_cluster(AGENT, given.agent), "http2_protocol_options": {}}
+    if given.tls is not None:
+        message = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
+        cluster["transport_socket"] = elements.extension("tls", message, {"common_tls_context": given.tls})
+    return cluster
+
+
+def _admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Document], list[Document]]:
+    """Clusters and listeners that publish single paths of the admin interface."""
+    metrics = BACKEND if given.backend_port else ADMIN
+    clusters, listeners = {}, []
+    for key, name, match, cluster, path in (
+        (
+            "envoy_prometheus_bind_addr",
+            "envoy_prometheus_metrics",
+            {"path": given.scrape_path},
+            metrics,
+            "/stats/prometheus",
+        ),
+        ("envoy_stats_bind_addr", "envoy_metrics", {"prefix": "/stats"}, ADMIN, "/stats"),
+        ("envoy_ready_bind_addr", "envoy_ready", {"path": "/ready"}, ADMIN, "/ready"),
+    ):
+        if not (bind := settings.text(key)):
+            continue
+        at = (
+            given.admin
+            if cluster == ADMIN
+            else _address_of("-prometheus-backend-port", f"{LOOPBACK}:{given.backend_port}")
+        )
+        clusters[cluster] = _cluster(cluster, at)
+        routes = elements.route_table(name, [{"match": match, "route": {"cluster": cluster, "prefix_rewrite": path}}])
+        chain = {"filters": [elements.http_proxy(name, {"route_config": routes, "normalize_path": True})]}
+        listeners.append({"name": f"{name}_listener", "address": _address_of(key, bind), "filter_chains": [chain]})
+    return list(clusters.values()), listeners
+
+
+def _sinks(settings: Settings, environ: Mapping[str, str]) -> Iterator[Document]:
+    for key, name, message in SINKS:
+        if url := settings.text(key):
+            url = environ.get(url[1:], url) if url[0] == "$" else url.replace("${HOST_IP}", environ.get("HOST_IP", ""))
+            yield elements.extension(name, message, {"address": _address_of(key, url.removeprefix("udp://"))})
+
+
+def _fixed_tags(given: Bootstrap, settings: Settings) -> list[Document]:
+    tags = {
+        "local_cluster": given.service,
+        "consul.source.service": given.service,
+        "consul.source.namespace": "default",
+        "consul.source.datacenter": given.datacenter,
+    }
+    for pair in settings.texts("envoy_stats_tags"):
+        name, equals, value = pair.partition("=")
+        tags[name.lower()] = value if equals else "1"
+    return [{"tag_name": name, "fixed_value": value} for name, value in tags.items() if value]
+
+
+def _name_tags(deprecated: bool) -> Iterator[Document]:
+    """Tags that are cut out of the names of metrics: the first group is removed, the second is the value."""
+    parts = (*CLUSTER_PARTS, "target", "full_target")
+    for part in parts:
+        yield {
+            "regex": rf"^cluster\.(?:passthrough~)?{_cluster_pattern(part)}",
+            "tag_name": f"consul.destination.{part}",
+        }
+    for part in ("service", "datacenter", "namespace"):
+        labels = _labels(part, "service", "namespace", "datacenter")
+        yield {
+            "regex": r"^(?:tcp|http)\.upstream\.({}(?:\.{})?\.{}\.)".format(*labels),
+            "tag_name": f"consul.upstream.{part}",
+        }
+    for part in parts if deprecated else ():
+        yield {"regex": rf"^cluster\.{_cluster_pattern(part)}", "tag_name": f"consul.{part}"}
+
+
+def _cluster_pattern(part: str) -> str:
+    labels = _labels(part, *CLUSTER_PARTS)
+    target = r"(?:{}~)?(?:{}\.)?{}\.{}\.{}".format(*labels[:5])
+    full = r"{}\.{}\.{}".format(f"({target})" if part == "target" else target, *labels[5:])
+    return r"({}\.consul\.)".format(f"({full})" if part == "full_target" else full)
+
+
+def _labels(captured: str, *parts: str) -> list[str]:
+    return [f"({LABEL})" if part == captured else LABEL for part in parts]

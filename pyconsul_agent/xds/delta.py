@@ -1,0 +1,137 @@
+"""Incremental xDS for one stream: what Envoy has, what it should have, and which responses are due.
+
+Each type has at most one response under way. Clusters and endpoints go before the listeners and routes that use them,
+and clusters are removed last. A rejected response is sent again resource by resource, so that a bad one holds up no
+other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, DeltaRequest, DeltaResponse, Resource
+
+NAME_CHARACTERS_MAX = 1024 * 1024
+"""Of all names that are subscribed to, for each type."""
+UNKNOWN = ""
+"""The version of a resource that Envoy may have in any form."""
+
+Resources = Mapping[str, Mapping[str, Resource]]
+"""By type and name."""
+
+
+@dataclass(slots=True)
+class _Subscription:
+    """`names` None means all. `versions` are those last sent; `suspects` were in a rejected response."""
+
+    names: set[str] | None
+    versions: dict[str, str]
+    is_answered: bool = False
+    unacknowledged: DeltaResponse | None = None
+    suspects: set[str] = field(default_factory=set)
+    rejected: set[str] = field(default_factory=set)
+
+
+class Delta:
+    """Feed it with `receive` and `offer`, then send what `take` gives."""
+
+    def __init__(self) -> None:
+        self._subscriptions: dict[str, _Subscription] = {}
+        self._wanted: Resources | None = None
+        self._is_complete = False
+        self._nonce = 0
+
+    def offer(self, resources: Resources, *, is_complete: bool) -> None:
+        """What Envoy should have. Nothing is removed while some resources are still being looked up."""
+        self._wanted, self._is_complete = resources, is_complete
+
+    def retry(self) -> None:
+        """Offer again what was rejected: a port that was in use may be free by now."""
+        for subscription in self._subscriptions.values():
+            subscription.rejected.clear()
+
+    def receive(self, request: DeltaRequest) -> None:
+        """Other types are never answered. Raises DecodeError."""
+        kind = request.type_url
+        if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, ROUTES):
+            return
+        if kind not in self._subscriptions:
+            held = dict.fromkeys(request.initial_versions or (), UNKNOWN)
+            self._subscriptions[kind] = _Subscription(None if kind in (CLUSTERS, LISTENERS) else set(), held)
+        subscription = self._subscriptions[kind]
+        sent = subscription.unacknowledged
+        if sent is not None and sent.nonce == request.nonce:
+            subscription.unacknowledged = None
+            if request.error is None:
+                subscription.suspects -= sent.resources.keys()
+            else:
+                subscription.suspects |= sent.resources.keys()
+                subscription.versions |= dict.fromkeys(sent.resources, UNKNOWN)
+                if len(sent.resources) == 1:
+                    subscription.rejected |= {each.version for each in sent.resources.values()}
+        if subscription.names is not None:
+            subscription.names = subscription.names.difference(request.unsubscribe).union(request.subscribe)
+            for name in (*request.subscribe, *request.unsubscribe):
+                subscription.versions.pop(name, None)
+            if sum(map(len, subscription.names)) > NAME_CHARACTERS_MAX:
+                raise DecodeError("too many subscribed resources")
+
+    def take(self) -> list[DeltaResponse]:
+        """The responses that are due, in order."""
+        due = self._respond(CLUSTERS) + self._respond(ENDPOINTS)
+        if self._is_idle(CLUSTERS, ENDPOINTS):
+            due += self._respond(LISTENERS, removing=True) + self._respond(ROUTES)
+        if LISTENERS in self._subscriptions and self._is_idle(*self._subscriptions):
+            # What was rejected stays in force in its old form, which may need the old clusters.
+            is_current = not any(self._has_suspects(kind) for kind in (LISTENERS, ROUTES))
+            due += self._respond(CLUSTERS, removing=is_current)
+        return due
+
+    def _is_idle(self, *kinds: str) -> bool:
+        return all(each.unacknowledged is None for kind, each in self._subscriptions.items() if kind in kinds)
+
+    def _has_suspects(self, kind: str) -> bool:
+        return kind in self._subscriptions and bool(self._subscriptions[kind].suspects)
+
+    def _respond(self, kind: str, *, removing: bool = False) -> list[DeltaResponse]:
+        subscription = self._subscriptions.get(kind)
+        if self._wanted is None or subscription is None or subscription.unacknowledged is not None:
+            return []
+        wanted = self._wanted[kind]
+        subscription.suspects &= wanted.keys()
+        changed = _changed(subscription, wanted)
+        removed = sorted(subscription.versions.keys() - wanted.keys()) if removing and self._is_complete else []
+        if not changed and not removed and (subscription.is_answered or subscription.names is not None):
+            return []
+        for name in removed:
+            del subscription.versions[name]
+        subscription.versions |= {name: each.version for name, each in changed.items()}
+        self._resend_dependents(kind, changed)
+        self._nonce += 1
+        subscription.is_answered = True
+        subscription.unacknowledged = DeltaResponse(kind, f"{self._nonce:08x}", changed, tuple(removed))
+        return [subscription.unacknowledged]
+
+    def _resend_dependents(self, kind: str, changed: Mapping[str, Resource]) -> None:
+        """An updated cluster waits for its endpoints again, a listener for its routes."""
+        if kind == CLUSTERS and ENDPOINTS in self._subscriptions:
+            for name in changed:
+                self._subscriptions[ENDPOINTS].versions.pop(name, None)
+        elif kind == LISTENERS and changed and ROUTES in self._subscriptions:
+            self._subscriptions[ROUTES].versions.clear()
+
+
+def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
+    """What to send next: a suspect alone, or all that is new."""
+    changed = {}
+    for name, offered in wanted.items():
+        resource = (offered.fallback or offered) if offered.version in subscription.rejected else offered
+        if resource.version in subscription.rejected or resource.version == subscription.versions.get(name):
+            continue
+        if subscription.names is None or name in subscription.names:
+            if name in subscription.suspects:
+                return {name: resource}
+            changed[name] = resource
+    return changed

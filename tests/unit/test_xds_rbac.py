@@ -1,0 +1,75 @@
+"""RBAC rules, which have no order, decide as intentions do by their precedence."""
+
+import itertools
+
+import pytest
+
+from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission
+from pyconsul_agent.xds.rbac import rules
+
+PRECEDENCES = (("web", 9), ("*", 8), ("web", 6), ("job", 6), ("*", 5))
+
+
+def permissions(*pairs):
+    rows = (
+        IntentionPermission(action=action, http=IntentionHTTPPermission(path_prefix=path)) for action, path in pairs
+    )
+    return {"permissions": tuple(rows)}
+
+
+CHOICES = (
+    None,
+    {"action": "allow"},
+    {"action": "deny"},
+    permissions(("allow", "/a/b/c"), ("deny", "/a/b"), ("allow", "/a")),
+)
+
+
+def holds(rule, uri, path):
+    ((kind, inner),) = rule.items()
+    return {
+        "any": lambda: inner,
+        "not_id": lambda: not holds(inner, uri, path),
+        "not_rule": lambda: not holds(inner, uri, path),
+        "or_ids": lambda: any(holds(each, uri, path) for each in inner["ids"]),
+        "and_rules": lambda: all(holds(each, uri, path) for each in inner["rules"]),
+        "authenticated": lambda: uri.endswith(inner["principal_name"]["suffix"]),
+        "url_path": lambda: path.startswith(inner["path"]["prefix"]),
+    }[kind]()
+
+
+def allows(made, source, path="/"):
+    assert made["action"] == "ALLOW"
+    uri = f"spiffe://x.consul/ns/default/dc/dc1/svc/{source}"
+    return any(
+        all(any(holds(rule, uri, path) for rule in policy[side]) for side in ("principals", "permissions"))
+        for policy in made["policies"].values()
+    )
+
+
+def intended(intentions, source, path, default_allow, is_http):
+    first = next((each for each in intentions if each.source_name in (source, "*")), None)
+    if first is None:
+        return default_allow
+    if not first.permissions:
+        return first.action == "allow"
+    matching = (each.action == "allow" for each in first.permissions if path.startswith(each.http.path_prefix))
+    return is_http and next(matching, default_allow)
+
+
+@pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
+def test_every_combination_of_five_intentions_decides_alike(default_allow, is_http):
+    for chosen in itertools.product(CHOICES, repeat=len(PRECEDENCES)):
+        intentions = [
+            Intention(source_name=source, precedence=precedence, **fields)
+            for (source, precedence), fields in zip(PRECEDENCES, chosen, strict=True)
+            if fields
+        ]
+        made = rules(intentions[::-1], default_allow=default_allow, is_http=is_http)
+        for asked in itertools.product(("web", "job", "cobweb"), ("/", "/a", "/a/b", "/a/b/c")):
+            assert allows(made, *asked) == intended(intentions, *asked, default_allow, is_http), (intentions, asked)
+
+
+def test_a_source_is_named_as_its_certificate_spells_it():
+    made = rules([Intention(source_name="a b.c", action="deny")], default_allow=True, is_http=False)
+    assert (allows(made, "a%20b.c"), allows(made, "a%20bxc")) == (False, True)
