@@ -107,8 +107,6 @@ LAST = {
     ),
 }  # fmt: skip
 """Runs that end agents, and those that were made after them."""
-MISSING = {"connect envoy": "xDS"}
-"""Commands that come with features which we do not have yet."""
 ON_PURPOSE = {
     "agent-old-dc-flag": "we take the flags of 0.5",
     "agent-old-atlas-flag": "we take the flags of 0.5",
@@ -138,8 +136,6 @@ def _place(setup: str, run: Mapping[str, Any]) -> tuple[int, int]:
 
 def why_not(run: Mapping[str, Any]) -> str:
     """Why a run cannot be made yet; empty when it can."""
-    if (command := " ".join(run["argv"][1:3])) in MISSING:
-        return f"`{command}` comes with {MISSING[command]}"
     return ON_PURPOSE.get(run["name"], "")
 
 

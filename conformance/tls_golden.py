@@ -162,6 +162,7 @@ class Run:
         for agent in self._agents.values():
             self._variables[f"dir.{agent.name}"] = str(agent.directory)
             self._variables |= {f"port.{agent.name}.{port}": str(number) for port, number in agent.ports.items()}
+        self._variables |= {f"free.{at}": str(FIRST_PORT - 1 - at) for at in range(PORTS_PER_AGENT)}
         self._calls = Caller(address, self._certificates)
         self._names = Names(address)
         self._names.learn(self._variables)
@@ -190,7 +191,7 @@ class Run:
         if not isinstance(value, str):
             return value
         text = re.sub(r"\$\{([\w.-]+)\}", lambda found: self._variables[found[1]], value)
-        if re.fullmatch(r"\$\{port\.[\w.]+\}", value):
+        if re.fullmatch(r"\$\{(port|free)\.[\w.]+\}", value):
             return int(text)
         return text.replace("127.0.0.1", self._address)
 
@@ -278,6 +279,9 @@ class Run:
             stdin=subprocess.DEVNULL,
         )  # fmt: skip
         out, err = (text.replace(self._address, "127.0.0.1") for text in (done.stdout, done.stderr))
+        if step.get("json") and not done.returncode:
+            ports = {text: f"<{name}>" for name, text in self._variables.items() if name.startswith("port.")}
+            out = json.loads(out, parse_int=lambda text: ports.get(text, int(text)))
         return {"exit": done.returncode, "body": out, "stderr": err}
 
 

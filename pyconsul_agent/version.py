@@ -18,6 +18,11 @@ PROTOCOL_VERSION = 2
 PROTOCOL_VERSION_MAX = 3
 """Consul protocol versions (`vsn_min`, `vsn`, `vsn_max` tags)."""
 
+ENVOY_VERSIONS = ("1.40.2", "1.36.4")
+"""The releases of Envoy that `conformance.envoy` has passed with, the newest first."""
+ENVOY_VERSION_MIN = (1, 25)
+"""Older ones would reject some of what they are sent, or ignore it: the check of a peer's name too."""
+
 PRESENT_VERSION_VARIABLE = "PYCONSUL_PRESENT_VERSION"
 
 
@@ -47,6 +52,8 @@ class Presented:
     """`_<query>._tcp.query`, `<service>.virtual` and `<datacenter>.dc` are understood."""
     filters_service_names: bool = _since(1, 14)
     """Servers apply `filter` to `/v1/catalog/services`."""
+    separate_grpc_tls: bool = _since(1, 14)
+    """`ports.grpc` stays in clear beside HTTPS, and `xDS` of `/v1/agent/self` names the ports."""
     get_or_empty: bool = _since(1, 14)
     """Servers take the verb `get-or-empty` in transactions."""
     filtered_header: bool = _since(1, 11)

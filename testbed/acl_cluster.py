@@ -85,11 +85,12 @@ class ACLCluster:
         self.cluster = Cluster(world, verbose=self.log.append)
         self.env = make_env(world, world.host(USER_ADDRESS))
 
-    async def agent(self, name, *, acl=None, tokens=None, **flags):
+    async def agent(self, name, *, acl=None, tokens=None, ports=None, **flags):
         """An agent that denies by default, some seconds after its start."""
         own = {"initial_management": ROOT, "agent": ROOT, **(tokens or {})}
         node = self.cluster.add(
-            name, f"10.0.0.{11 + len(self.cluster.nodes)}", ports={"dns": DNS_PORT}, primary_datacenter="dc1",
+            name, f"10.0.0.{11 + len(self.cluster.nodes)}", primary_datacenter="dc1",
+            ports={"dns": DNS_PORT, **(ports or {})},
             acl={"enabled": True, "default_policy": "deny", "tokens": own, **(acl or {})},
             performance={"raft_multiplier": 1}, **flags,
         )  # fmt: skip

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import ConsulError, PermissionDenied, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.central_config import merged_proxy, request_for
 from pyconsul_agent.structs.config_requests import ServiceConfigResponse
@@ -107,6 +107,11 @@ class CentralConfig:
         if (future := self._unanswered.pop(identity, None)) is not None:
             future.set_result(None)
 
+    def _apply(self, registration: _Registration) -> None:
+        registration.is_current = True
+        service, defaults = registration.service, registration.defaults or ServiceConfigResponse()
+        self._state.set_proxy(service.id, merged_proxy(service.proxy, defaults))
+
     async def _follow(self, registration: _Registration) -> None:
         service, state = registration.service, self._state
         asked = replace(request_for(service), datacenter=state.node.datacenter)
@@ -121,9 +126,12 @@ class CentralConfig:
                 if str(error) != logged:
                     self._log.warn("Cannot read central configuration", service=service.id, error=str(error))
                 index, pause_s, logged = 0, min(2 * pause_s, PAUSE_MAX_S), str(error)
+                # A refusal may last, and the proxy must not wait for it with outdated intentions.
+                if any(str(refusal()) in logged for refusal in (PermissionDenied, TokenNotFound)):
+                    self._apply(registration)
             else:
                 index, pause_s, logged = max(defaults.index, 1), PAUSE_MIN_S, ""
-                registration.defaults, registration.is_current = defaults, True
-                state.set_proxy(service.id, merged_proxy(service.proxy, defaults))
+                registration.defaults = defaults
+                self._apply(registration)
             self._release(service.id)
             await asyncio.sleep(pause_s)

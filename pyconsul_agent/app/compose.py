@@ -20,7 +20,7 @@ from pyconsul_agent.agent.persist import lock_data_dir, node_id
 from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.agent.watches import Answer, Watches, understood
-from pyconsul_agent.app import insight, parts
+from pyconsul_agent.app import insight, parts, xds
 from pyconsul_agent.app.auto_reload import reload_when_changed
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.files import socket_owner
@@ -30,6 +30,7 @@ from pyconsul_agent.app.reload import Reloader, Reread
 from pyconsul_agent.app.routes import plain_handlers, routes
 from pyconsul_agent.app.settings import (
     dns_config,
+    grpc_tls_settings,
     http_defaults,
     node_info,
     own_secrets,
@@ -138,12 +139,14 @@ class Agent:
             AgentActions(self.request_leave, self.stats, self.monitor, self.reload, self.host),
             http_defaults(options, tokens),
         )
+        leaves = parts.make_leaves(env, node, self._cache, log)
+        self._grpc = xds.make_port(options, env, self._registry, self._cache, leaves, node.tokens, log.named("envoy"))
         table = routes(
             options,
             node,
             self._registry,
             self._cache,
-            parts.make_leaves(env, node, self._cache, log),
+            leaves,
             self._events,
             self._metrics,
             self._self_endpoints,
@@ -217,6 +220,9 @@ class Agent:
             await self._dns.start([(host, options.ports.dns) for host in options.resolved.dns])
         if options.ports.rpc > 0:
             await self._ipc.start([(host, options.ports.rpc) for host in options.resolved.rpc])
+        if options.ports.grpc > 0 or options.ports.grpc_tls > 0:
+            self.options = await xds.open_ports(self._grpc, options, self._tls, self._log)
+            self._self_endpoints.show(parts.make_identity(self.options, self.node_id, self.state))
         self._watches.exchange(watches)
         self._tasks.start(self._reloader.run(), "reload")
         await self._join()
@@ -225,7 +231,13 @@ class Agent:
     def _contexts(self, options: Options) -> Contexts:
         """Of the files as they are now. Raises ConfigError."""
         is_issued = options.auto_encrypt.tls
-        return load_contexts(self._env.files, *tls_settings(options), issued=self._issued, is_issued=is_issued)
+        return load_contexts(
+            self._env.files,
+            *tls_settings(options),
+            issued=self._issued,
+            is_issued=is_issued,
+            grpc=grpc_tls_settings(options),
+        )
 
     async def _encrypt(self) -> None:
         """Before anything else: get a certificate from the servers, however long that takes, and keep it fresh."""
@@ -247,7 +259,7 @@ class Agent:
     async def _on_disk(self) -> object:
         """What a reload would take: it is compared, not used."""
         rpc, https, _ = tls_settings(self.options)
-        return await self._reloader.on_disk(), contents(self._env.files, rpc, https)
+        return await self._reloader.on_disk(), contents(self._env.files, rpc, https, grpc_tls_settings(self.options))
 
     async def restored(self) -> None:
         """Return when the state that was on disk is in place."""
@@ -317,6 +329,7 @@ class Agent:
         await self._tasks.close()
         await self._watches.stop()
         await self._ipc.stop()
+        await self._grpc.stop()
         await self._cache.close()
         await self._registry.stop()
         await self.delegate.shutdown()

@@ -55,7 +55,8 @@ def _time(seconds: float) -> str:
 
 
 def _tcp(hosts: Sequence[str], port: int, scheme: str = "tcp") -> list[str]:
-    return [f"{scheme}://{_bracketed(host)}:{port}" for host in hosts] if port > 0 else []
+    urls = [host if host.startswith("unix://") else f"{scheme}://{_bracketed(host)}:{port}" for host in hosts]
+    return urls if port > 0 else []
 
 
 def _bracketed(host: str) -> str:
@@ -104,6 +105,11 @@ def _network(options: Options) -> dict[str, Any]:
         "ClientAddrs": list(at.client),
         "GRPCAddrs": _tcp(at.grpc, ports.grpc),
         "GRPCPort": ports.grpc,
+        **(
+            {"GRPCTLSAddrs": _tcp(at.grpc_tls, ports.grpc_tls), "GRPCTLSPort": ports.grpc_tls}
+            if ports.grpc_tls > 0
+            else {}
+        ),
         "RPCAdvertiseAddr": f"tcp://{_bracketed(lan)}:{ports.server}",
         "RPCBindAddr": f"tcp://{_bracketed(at.bind)}:{ports.server}",
         "SerfAdvertiseAddrLAN": f"tcp://{_bracketed(lan)}:{ports.serf_lan}",

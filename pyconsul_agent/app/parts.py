@@ -347,4 +347,6 @@ def make_identity(options: Options, node_id: str, state: LocalState) -> Identity
         options.server,
         state.node.meta,
         debug_config(options, node_id),
+        grpc_port=options.ports.grpc,
+        grpc_tls_port=options.ports.grpc_tls,
     )

@@ -85,6 +85,13 @@ def tls_settings(options: Options) -> tuple[TLSSettings, TLSSettings, str]:
     return called, _tls_of(options.tls.https), name
 
 
+def grpc_tls_settings(options: Options) -> TLSSettings:
+    """Of the port for proxies; no files while it is closed."""
+    if options.ports.grpc <= 0 and options.ports.grpc_tls <= 0:
+        return TLSSettings()
+    return replace(_tls_of(options.tls.grpc), use_auto_cert=options.tls.grpc.use_auto_cert)
+
+
 def wanted_certificate(options: Options) -> Wanted:
     """What a client agent asks servers for with `auto_encrypt`."""
     return Wanted(

@@ -18,7 +18,6 @@ WITHOUT_EFFECT = (
     "ui_config.metrics_provider_options_json",
     "ui_config.metrics_proxy",
     "connect.enable_mesh_gateway_wan_federation",
-    "addresses.grpc",
     "ports.proxy_min_port",
     "ports.proxy_max_port",
     "ports.expose_min_port",
@@ -27,8 +26,6 @@ WITHOUT_EFFECT = (
     "tls_prefer_server_cipher_suites",
 )
 OF_CA = ("connect.ca_provider", "connect.ca_config")
-SET_BY_DEV = ("ports.grpc",)
-"""`-dev` sets these itself; nobody asked for them then."""
 
 
 def refuse_unsupported(options: Options) -> None:
@@ -39,8 +36,7 @@ def refuse_unsupported(options: Options) -> None:
 
 def without_effect(options: Options) -> list[str]:
     """A line for each option that is set and does nothing here."""
-    names = WITHOUT_EFFECT if options.dev_mode else (*WITHOUT_EFFECT, *SET_BY_DEV)
-    lines = [f"{name} is set, but has no effect in this version" for name in names if _is_set(options, name)]
+    lines = [f"{name} is set, but has no effect in this version" for name in WITHOUT_EFFECT if _is_set(options, name)]
     if not options.connect.enabled:
         lines += [
             f"{name} is set, but has no effect without connect.enabled" for name in OF_CA if _is_set(options, name)

@@ -383,7 +383,7 @@ def _tls(setting: Callable[[str, str], str], *, verify: bool) -> ssl.SSLContext:
     certificate, key = setting("client-cert", "CONSUL_CLIENT_CERT"), setting("client-key", "CONSUL_CLIENT_KEY")
     if bool(certificate) != bool(key):
         raise SetupError("both client cert and client key must be provided")
-    context = client_context(_authorities(setting("ca-file", "CONSUL_CACERT"), setting("ca-path", "CONSUL_CAPATH")))
+    context = client_context(load_authorities(setting("ca-file", "CONSUL_CACERT"), setting("ca-path", "CONSUL_CAPATH")))
     if certificate:
         try:
             load_pair(context, *pair(certificate, key, _read))
@@ -395,7 +395,7 @@ def _tls(setting: Callable[[str, str], str], *, verify: bool) -> ssl.SSLContext:
     return context
 
 
-def _authorities(file: str, folder: str) -> list[bytes]:
+def load_authorities(file: str, folder: str) -> list[bytes]:
     """The certificates of a file, else of all files below a folder; none for the system's. Raises SetupError."""
     from pyconsul_agent.env.pem import authorities
 

@@ -103,6 +103,7 @@ COMMANDS: dict[str, Entry] = {
     ),
     "connect ca get-config": Entry("Shows the configuration of the CA", "connect_ca:GET_CONFIG"),
     "connect ca set-config": Entry("Replaces the configuration of the CA", "connect_ca:SET_CONFIG"),
+    "connect envoy": Entry("Runs Envoy as a sidecar, or prints its bootstrap", "connect_envoy:ENVOY"),
     "connect expose": Entry("Exposes a service through an ingress gateway", "connect_expose:EXPOSE"),
     "connect proxy": Entry("Runs the built-in proxy for mutual TLS", "connect_proxy:PROXY"),
     "debug": Entry("Records what an agent is and does, for operators", "debug:DEBUG"),

@@ -59,7 +59,7 @@ GONE = {
 """Keys of old files; accepted with a warning, without effect."""
 
 WITHOUT_EFFECT = {
-    "auto_config", "primary_gateways", "primary_gateways_interval", "tls.grpc", "ports.grpc_tls", "addresses.grpc_tls",
+    "auto_config", "primary_gateways", "primary_gateways_interval",
     "peering", "xds", "enable_xds_load_balancing", "performance.enable_xds_load_balancing",
     "performance.grpc_keepalive_interval", "performance.grpc_keepalive_timeout", "feature_gates", "experiments",
     "cloud", "raft_logstore", "raft_boltdb", "raft_prevote_disabled", "server_rejoin_age_max",
@@ -74,13 +74,14 @@ VALUES_WITHOUT_EFFECT = {
     "disable_update_check": False,
     "disable_anonymous_signature": False,
     "tls.https.verify_outgoing": True,
+    "tls.grpc.verify_outgoing": True,
 }
 """Flags whose other value is what this agent always does; this one is accepted with a warning."""
 
 REFUSED = {
     "auto_config.enabled": "this agent cannot fetch its certificates, gossip key and token, and would run without them",
     **dict.fromkeys(
-        ("tls.defaults.tls_ecdh_curves", "tls.internal_rpc.tls_ecdh_curves", "tls.https.tls_ecdh_curves"),
+        (f"tls.{port}.tls_ecdh_curves" for port in ("defaults", "internal_rpc", "https", "grpc")),
         "this agent cannot restrict the key exchange of TLS to these groups",
     ),
 }

@@ -113,6 +113,7 @@ class Ports:
     http: int = integer(8500)
     https: int = integer(-1)
     grpc: int = integer(-1)
+    grpc_tls: int = integer(-1)
     rpc: int = integer(-1)
     serf_lan: int = integer(8301)
     serf_wan: int = integer(8302)
@@ -133,6 +134,7 @@ class Addresses:
     http: str = text()
     https: str = text()
     grpc: str = text()
+    grpc_tls: str = text()
     rpc: str = text()
 
 
@@ -150,6 +152,7 @@ class Resolved:
     http: tuple[str, ...] = ("127.0.0.1",)
     https: tuple[str, ...] = ("127.0.0.1",)
     grpc: tuple[str, ...] = ("127.0.0.1",)
+    grpc_tls: tuple[str, ...] = ("127.0.0.1",)
     rpc: tuple[str, ...] = ("127.0.0.1",)
 
 
@@ -325,12 +328,20 @@ class ServerTLS(PortTLS):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class GRPCTLS(PortTLS):
+    """The same for proxies; `use_auto_cert` shows them the certificate of `auto_encrypt` if there is no other."""
+
+    use_auto_cert: bool = flag()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TLS:
     """`tls`, the form of Consul 1.12 and later. `validate` completes it from the keys at the top, so it says it all."""
 
     defaults: ServerTLS = section(ServerTLS())
     internal_rpc: ServerTLS = section(ServerTLS())
     https: PortTLS = section(PortTLS())
+    grpc: GRPCTLS = section(GRPCTLS())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.build import many
-from pyconsul_agent.config.options import TLS, Options, PortTLS, ServerTLS
+from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, ServerTLS
 from pyconsul_agent.env.tls import SUITES, VERSIONS
 from pyconsul_agent.errors import ConfigError
 
@@ -43,8 +43,29 @@ def settled(options: Options) -> Options:
         _judge_first_contact(options, rpc)
     for port in (rpc, https):
         _judge_authorities(port)
-    tls = TLS(defaults=_judged(defaults), internal_rpc=_judged(rpc), https=_judged(https))
+    tls = TLS(
+        defaults=_judged(defaults),
+        internal_rpc=_judged(rpc),
+        https=_judged(https),
+        grpc=_grpc(options, defaults, https),
+    )
     return replace(options, tls=tls, warnings=(*options.warnings, *_doubts(tls, server=options.server)))
+
+
+def grpc_follows_https(options: Options) -> bool:
+    """Before `ports.grpc_tls` existed, `ports.grpc` spoke TLS whenever HTTPS did."""
+    return options.ports.https > 0 and options.ports.grpc_tls <= 0 and not options.presented.separate_grpc_tls
+
+
+def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
+    """Only the block `tls` can ask proxies for a certificate, not `verify_incoming` at the top."""
+    given, follows = options.tls, grpc_follows_https(options)
+    general = replace(https if follows else defaults, verify_incoming=given.defaults.verify_incoming)
+    port = _completed(given.grpc, general)
+    port = replace(port, verify_outgoing=None, use_auto_cert=port.use_auto_cert or follows)
+    if options.ports.grpc_tls > 0:
+        _judge_authorities(port)
+    return _judged(port)
 
 
 def _completed(port: Port, more_general: PortTLS) -> Port:

@@ -225,6 +225,7 @@ def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Opti
         http=listeners("addresses.http", given.http, client),
         https=listeners("addresses.https", given.https, client),
         grpc=listeners("addresses.grpc", given.grpc, client),
+        grpc_tls=listeners("addresses.grpc_tls", given.grpc_tls, client),
         rpc=listeners("addresses.rpc", given.rpc, client),
     )
     recursors = expander.each("recursors", options.recursors)
@@ -301,7 +302,7 @@ def _numbers(options: Options) -> None:
     multiplier = options.performance.raft_multiplier
     if not 1 <= multiplier <= 10:
         raise ConfigError(f"performance.raft_multiplier cannot be {multiplier}. Must be between 1 and 10")
-    for name in ("dns", "http", "https", "grpc", "rpc", "serf_lan", "serf_wan", "server"):
+    for name in ("dns", "http", "https", "grpc", "grpc_tls", "rpc", "serf_lan", "serf_wan", "server"):
         port = getattr(options.ports, name)
         if port > 65535:
             raise ConfigError(f"ports.{name}: invalid port: {port}")

@@ -60,6 +60,7 @@ class TLSSettings:
     verify_incoming: bool = False
     verify_outgoing: bool = False
     verify_server_hostname: bool = False
+    use_auto_cert: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +163,7 @@ class Contexts:
     rpc_calls: ssl.SSLContext | None = None
     """For calls to servers; None: in clear."""
     https: ssl.SSLContext | None = None
+    grpc: ssl.SSLContext | None = None
     checks: CheckTLS = field(default_factory=CheckTLS)
     rpc_certificate: bytes = b""
     https_certificate: bytes = b""
@@ -200,6 +202,7 @@ def load_contexts(
     *,
     issued: Issued | None = None,
     is_issued: bool = False,
+    grpc: TLSSettings | None = None,
 ) -> Contexts:
     """Read the files and make what is needed of them. Raises ConfigError, in Consul's words where it has some.
 
@@ -227,10 +230,17 @@ def load_contexts(
         rpc_native=native,
         rpc_calls=for_rpc.client(check_hostname=rpc.verify_server_hostname) if rpc.verify_outgoing else None,
         https=for_https.server(verify=https.verify_incoming, alpn=("http/1.1",)),
+        grpc=None if grpc is None else _grpc_context(_material(files, grpc), issued),
         checks=CheckTLS(for_rpc, check_name) if check_name else CheckTLS(),
         rpc_certificate=for_rpc.chain[0] if for_rpc.chain else b"",
         https_certificate=for_https.chain[0] if for_https.chain else b"",
     )
+
+
+def _grpc_context(material: Material, issued: Issued | None) -> ssl.SSLContext | None:
+    if issued is not None and material.settings.use_auto_cert and not material.chain:
+        material = Material(material.settings, [*material.authorities, *issued.authorities], issued.chain, issued.key)
+    return material.server(verify=material.settings.verify_incoming, alpn=("h2",))
 
 
 def contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:

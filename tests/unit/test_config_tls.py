@@ -123,8 +123,11 @@ def test_settings_that_protect_less_than_they_seem_to_are_one_line(keys, words):
     assert words is None or words in warnings[0]
 
 
-def test_tls_of_the_grpc_port_is_taken_and_said_to_have_no_effect():
-    assert options(tls={"grpc": {"use_auto_cert": False}}).warnings == ('"tls.grpc" has no effect in this agent',)
+def test_only_the_block_asks_proxies_for_a_certificate():
+    assert not options(**FILES, verify_incoming=True).tls.grpc.verify_incoming
+    for block in ("defaults", "grpc"):
+        grpc = options(**FILES, tls={block: {"verify_incoming": True}}).tls.grpc
+        assert (grpc.verify_incoming, grpc.cert_file) == (True, FILES["cert_file"])
 
 
 @pytest.mark.parametrize("keys", [{"verify_incoming": True}, {"tls": {"defaults": {"verify_incoming": True}}}], ids=str)

@@ -55,7 +55,7 @@ TABLE = {key: (kind, default) for key, kind, default in table()}
 
 # --- values ---------------------------------------------------------------------------------------------------------
 
-TLS_BLOCKS = ("", "tls.defaults.", "tls.internal_rpc.", "tls.https.")
+TLS_BLOCKS = ("", "tls.defaults.", "tls.internal_rpc.", "tls.https.", "tls.grpc.")
 VALUES = {
     "limits.txn_max_req_len": 1 << 20,
     "acl.down_policy": "deny",
@@ -86,6 +86,8 @@ VALUES = {
     "ports.server": 18300,
     "ports.http": 18500,
     "ports.https": 8501,
+    "ports.grpc": 18502,
+    "ports.grpc_tls": 18503,
     "ports.dns": 18600,
     "ports.rpc": 18400,
     "auto_encrypt.ip_san": ["10.0.0.9"],
@@ -100,7 +102,7 @@ VALUES = {
     **{f"{block}tls_min_version": "tls13" for block in TLS_BLOCKS},
     **{f"{block}tls_cipher_suites": "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256" for block in TLS_BLOCKS},
     **dict.fromkeys(("bind_addr", "client_addr", "serf_lan", "serf_wan"), "10.0.0.9"),
-    **{f"addresses.{name}": "10.0.0.9" for name in ("dns", "http", "https", "grpc", "rpc")},
+    **{f"addresses.{name}": "10.0.0.9" for name in ("dns", "http", "https", "grpc", "grpc_tls", "rpc")},
     **{f"advertise_addr{name}": "10.0.0.9" for name in ("", "_ipv4", "_wan", "_wan_ipv4")},
     **dict.fromkeys(("advertise_addr_ipv6", "advertise_addr_wan_ipv6"), "fd00::9"),
 }
@@ -121,6 +123,7 @@ NEEDS = {
         for block in TLS_BLOCKS
         for what in ("incoming", "incoming_rpc", "incoming_https", "outgoing", "server_hostname")
     },
+    **{key: {"ca_file": "y", "ports": {"grpc_tls": 8503}} for key in TABLE if key.startswith("tls.grpc.")},
     "advertise_addr_ipv6": {"bind_addr": "fd00::1"},
     "advertise_addr_wan_ipv6": {"bind_addr": "fd00::1"},
     "syslog_facility": {"enable_syslog": True},
@@ -177,6 +180,7 @@ def parts(options):
         made.server_config(options, "id"),
         made.client_config(options, "id"),
         made.tls_settings(options),
+        made.grpc_tls_settings(options),
         made.wanted_certificate(options),
         made.node_info(options, "id"),
         made.http_rules(options),
@@ -209,7 +213,12 @@ def inside(options):
         agent = Agent(replace(options, server=False, bootstrap=False, bootstrap_expect=0), env, logs, lambda _: None)
         try:
             await agent.start()
-            seen["listening"] = (agent._http.addresses, agent._dns.addresses, agent._ipc.addresses)
+            seen["listening"] = (
+                agent._http.addresses,
+                agent._dns.addresses,
+                agent._ipc.addresses,
+                agent._grpc.addresses,
+            )
             seen["tasks"] = sorted(task.get_name() for task in agent._tasks._tasks)
             agent.options = replace(agent.options, server=True)
             await agent._join()

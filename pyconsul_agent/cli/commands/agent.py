@@ -39,7 +39,7 @@ _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("enable-script-checks", "bool", "enable_script_checks", "Allow script checks, also over HTTP."),
     ("encrypt", "string", "encrypt", "Gossip key, base64."),
     ("grpc-port", "int", "ports.grpc", "Port of the gRPC interface."),
-    ("grpc-tls-port", "int", "ports.grpc_tls", "Port of the gRPC interface with TLS; no effect."),
+    ("grpc-tls-port", "int", "ports.grpc_tls", "Port of the gRPC interface with TLS."),
     ("http-port", "int", "ports.http", "Port of the HTTP interface."),
     ("https-port", "int", "ports.https", "Port of the HTTPS interface."),
     ("join", "strings", "start_join", "Member to join at the start. May be given several times."),
@@ -108,7 +108,7 @@ FLAGS = (
     *(Flag(name, "string", "", hidden=True) for name in GONE),
 )  # fmt: skip
 
-_WITHOUT_EFFECT = ("read_replica", "primary_gateways", "segment", "ports.grpc_tls")
+_WITHOUT_EFFECT = ("read_replica", "primary_gateways", "segment")
 
 
 def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:

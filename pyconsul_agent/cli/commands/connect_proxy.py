@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API
+from pyconsul_agent.cli.sidecars import sidecar_of
 from pyconsul_agent.errors import ConfigError, ConsulError
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ def _options(context: Context, api: API, banner: Callable[[str], None]) -> Optio
         line("Configuration mode", "Agent API")
         if not proxy_id:
             line("Sidecar for ID", sidecar_for)
-            proxy_id = _sidecar_of(api, sidecar_for)
+            proxy_id = sidecar_of(api, sidecar_for)
         line("Proxy ID", proxy_id)
         return Options(proxy_id=proxy_id, datacenter=context.text("datacenter"))
     listen, local = context.text("listen"), context.text("service-addr")
@@ -90,27 +91,6 @@ def _options(context: Context, api: API, banner: Callable[[str], None]) -> Optio
     line("Public listener", f"{listen} => {local}" if listen else "Disabled")
     own_id = "-".join(filter(None, (service, "proxy", context.text("register-id"))))
     return Options(config, own_id if context.on("register") else "")
-
-
-def _sidecar_of(api: API, service_id: str) -> str:
-    try:
-        services = api.get("/v1/agent/services").expect_ok().json()
-    except APIError as error:
-        raise ConfigError(f"Failed looking up sidecar proxy info for {service_id}: {error}") from None
-    found = sorted(
-        each["ID"]
-        for each in services.values()
-        if each.get("Kind") == "connect-proxy"
-        and each["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
-    )
-    if not found:
-        raise ConfigError(f"No sidecar proxy registered for {service_id}")
-    if len(found) > 1:
-        raise ConfigError(
-            f"More than one sidecar proxy registered for {service_id}.\n"
-            f"    Start proxy with -proxy-id and one of the following IDs: {', '.join(found)}"
-        )
-    return str(found[0])
 
 
 def _connection(api: API) -> Connection:

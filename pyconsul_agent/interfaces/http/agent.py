@@ -15,7 +15,7 @@ from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.member import MemberStatus
-from pyconsul_agent.version import CONSUL_REVISION, VERSION
+from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, VERSION
 from pyconsul_agent.wire.gojson import Ordered
 
 NO_BUILD_DATE = "1970-01-01T00:00:01Z"
@@ -50,6 +50,8 @@ class Identity:
     server: bool
     meta: Mapping[str, str]
     debug_config: Mapping[str, Any]
+    grpc_port: int = -1
+    grpc_tls_port: int = -1
 
 
 class AgentEndpoints:
@@ -111,6 +113,11 @@ class AgentEndpoints:
             Stats={section: dict(values) for section, values in self._actions.stats().items()},
             Meta=dict(who.meta),
         )
+        if who.grpc_port > 0 or who.grpc_tls_port > 0:
+            xds = value["xDS"] = Ordered(SupportedProxies={"envoy": ENVOY_VERSIONS})
+            if self._defaults.presented.separate_grpc_tls:
+                xds["Port"] = who.grpc_tls_port if who.grpc_tls_port > 0 else who.grpc_port
+                xds["Ports"] = Ordered(Plaintext=who.grpc_port, TLS=who.grpc_tls_port)
         return self._json(value, request)
 
     async def members(self, request: Request) -> Response:

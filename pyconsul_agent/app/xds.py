@@ -1,0 +1,72 @@
+"""The gRPC ports of an agent, with xDS behind them. Its code is loaded when the first proxy connects."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.registry import Registry
+from pyconsul_agent.app.files import socket_owner
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.sources import DEV_DEFAULTS
+from pyconsul_agent.config.tls import grpc_follows_https
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.errors import NetError
+from pyconsul_agent.interfaces.http.connect_ca import LeafSource
+from pyconsul_agent.runtime.rpc.grpc_port import CONNECTIONS_MAX, ContextNow, GRPCPort
+
+if TYPE_CHECKING:
+    from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+
+
+def make_port(
+    options: Options, env: Env, registry: Registry, cache: Cache, leaves: LeafSource, tokens: TokenResolver, log: Log
+) -> GRPCPort:
+    """Not listening yet."""
+
+    def make_server() -> GRPCServer:
+        from pyconsul_agent.agent.proxy_watch import ProxySources
+        from pyconsul_agent.interfaces.xds import Discovery
+        from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+        from pyconsul_agent.wire.xds import PATH
+
+        # Not from a token's rights: during an outage those follow acl.down_policy, which must not open the mesh.
+        policy = options.default_intention_policy or (options.acl.default_policy if options.acl.enabled else "allow")
+        sources = ProxySources(cache, leaves, options.datacenter, options.node_name, policy == "allow")
+        discovery = Discovery(registry.state, registry.central, tokens, sources, log)
+        return GRPCServer(env.clock, log, {}, duplex={PATH: discovery.serve}, calls_max=CONNECTIONS_MAX)
+
+    return GRPCPort(env.user_net, env.clock, log, make_server)
+
+
+async def open_ports(port: GRPCPort, options: Options, tls: AgentTLS, log: Log) -> Options:
+    """Listen where the options say; returns them with the port that was taken. Raises NetError and ConfigError."""
+
+    async def listen(hosts: tuple[str, ...], number: int, *, with_tls: bool) -> int:
+        mode, owner = socket_owner(options)
+        context: ContextNow | None = (lambda: tls.now.grpc) if with_tls else None
+        for host in hosts:
+            number = await port.listen(host, number, context, mode=mode, owner=owner)
+        return number
+
+    ports = options.ports
+    if ports.grpc > 0:
+        with_tls = grpc_follows_https(options) and tls.now.grpc is not None
+        try:
+            await listen(options.resolved.grpc, ports.grpc, with_tls=with_tls)
+        except NetError as error:
+            if not options.dev_mode or ports.grpc != DEV_DEFAULTS["ports"]["grpc"]:
+                raise
+            # compat: Consul stops. Nobody has asked for this port, and -dev agents often share a host.
+            await port.stop()
+            ports = replace(ports, grpc=await listen(options.resolved.grpc, 0, with_tls=with_tls))
+            log.warn("The gRPC port of -dev is not available, using another", port=ports.grpc, error=str(error))
+    if ports.grpc_tls > 0:
+        if tls.now.grpc is None:
+            log.warn("ports.grpc_tls refuses connections: tls.grpc has no certificate")
+        await listen(options.resolved.grpc_tls, ports.grpc_tls, with_tls=True)
+    return replace(options, ports=ports)

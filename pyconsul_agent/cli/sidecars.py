@@ -1,0 +1,28 @@
+"""`-sidecar-for` of the commands that run a proxy."""
+
+from __future__ import annotations
+
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.errors import ConfigError
+
+
+def sidecar_of(api: API, service_id: str) -> str:
+    """The ID of the only proxy of a service. Raises ConfigError."""
+    try:
+        services = api.get("/v1/agent/services").expect_ok().json()
+    except APIError as error:
+        raise ConfigError(f"Failed looking up sidecar proxy info for {service_id}: {error}") from None
+    found = sorted(
+        each["ID"]
+        for each in services.values()
+        if each.get("Kind") == "connect-proxy"
+        and each["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
+    )
+    if not found:
+        raise ConfigError(f"No sidecar proxy registered for {service_id}")
+    if len(found) > 1:
+        raise ConfigError(
+            f"More than one sidecar proxy registered for {service_id}.\n"
+            f"    Start proxy with -proxy-id and one of the following IDs: {', '.join(found)}"
+        )
+    return str(found[0])

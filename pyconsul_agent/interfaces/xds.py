@@ -1,0 +1,204 @@
+"""Envoy's aggregated discovery service: who may have a stream, and the traffic on it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.agent.central_config import CentralConfig
+from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.proxy_watch import ProxySources, ProxyWatch
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import ConsulError, TokenNotFound
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
+from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.version import ENVOY_VERSION_MIN
+from pyconsul_agent.wire.grpc import STATUS_TEXT_MAX, GRPCError, Status, encode_message
+from pyconsul_agent.wire.xds import REQUEST, DeltaRequest
+from pyconsul_agent.xds.delta import Delta
+from pyconsul_agent.xds.sidecar import SidecarResources
+
+FIRST_REQUEST_S = 30.0
+REVIEW_S = 30.0
+"""How often a quiet stream checks its token and offers rejected resources again; how long a registration may lack."""
+UPSTREAMS_WAIT_S = 2.0
+"""How long an update is held back for upstreams that are still being looked up."""
+
+Receive = Callable[[], Awaitable[bytes | None]]
+Send = Callable[[bytes], Awaitable[None]]
+
+
+class Discovery:
+    """Serves the sidecars that are registered at this agent."""
+
+    def __init__(
+        self, state: LocalState, central: CentralConfig | None, tokens: TokenResolver, sources: ProxySources, log: Log
+    ) -> None:
+        self.state = state
+        self.central = central
+        self.sources = sources
+        self.log = log
+        self.sparing = SparingLog(asyncio.get_running_loop().time)
+        self._tokens = tokens
+
+    async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
+        """One stream. Raises GRPCError and DecodeError."""
+        try:
+            async with timeout(FIRST_REQUEST_S):
+                message = await receive()
+        except TimeoutError:
+            raise GRPCError(Status.INVALID_ARGUMENT, "no discovery request") from None
+        if message is None:
+            return
+        first = REQUEST.decode(message)
+        try:
+            _check_node(first)
+            await _Stream(self, first.node.id, headers.get("x-consul-token", "")).run(first, receive, send)
+        except GRPCError as error:
+            proxy, text = first.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
+            self.sparing.say(self.log.warn, "xDS stream refused", proxy=proxy, error=text)
+            raise
+
+    async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
+        """The sidecar, None if nothing is registered under its ID. Raises GRPCError."""
+        try:
+            rights = (await self._tokens.resolve(token)).authorizer
+        except TokenNotFound as error:
+            raise GRPCError(Status.UNAUTHENTICATED, f"unauthenticated: {error}") from None
+        except ConsulError as error:
+            raise GRPCError(Status.UNAVAILABLE, f"error resolving acl token: {error}") from None
+        service = self.state.service(proxy_id)
+        if service is None:
+            return None
+        is_sidecar = service.kind == CONNECT_PROXY
+        if not rights.service_write(service.proxy.destination_service_name if is_sidecar else service.service):
+            raise GRPCError(Status.PERMISSION_DENIED, "permission denied")
+        if not service.kind:
+            raise GRPCError(Status.INVALID_ARGUMENT, f'service "{proxy_id}" is not a proxy')
+        if not is_sidecar:
+            raise GRPCError(Status.UNIMPLEMENTED, f"{service.kind} is not supported by this agent, only sidecars are")
+        return service
+
+
+def _check_node(request: DeltaRequest) -> None:
+    if not request.node.id:
+        raise GRPCError(Status.INVALID_ARGUMENT, "node.id must be the service ID of the proxy")
+    if request.node.version is not None and request.node.version < ENVOY_VERSION_MIN:
+        text = "Envoy {}.{} is too old: this agent needs {}.{} or later"
+        raise GRPCError(Status.INVALID_ARGUMENT, text.format(*request.node.version, *ENVOY_VERSION_MIN))
+
+
+class _Stream:
+    """Wakes for a request, a change or a timer; checks the token; sends what is due."""
+
+    def __init__(self, discovery: Discovery, proxy_id: str, token: str) -> None:
+        self._discovery = discovery
+        self._proxy_id = proxy_id
+        self._token = token
+        self._loop = asyncio.get_running_loop()
+        self._changed: asyncio.Future[None] = self._loop.create_future()
+        self._watch = ProxyWatch(discovery.sources, token, self._wake, discovery.log)
+        self._delta = Delta()
+        self._problems: list[str] = []
+        self._hold: asyncio.TimerHandle | None = None
+        self._is_hold_over = False
+
+    async def run(self, first: DeltaRequest, receive: Receive, send: Send) -> None:
+        self._receive(first)
+        self._wake()
+        self._discovery.state.watch(self._service_changed)
+        incoming = asyncio.ensure_future(receive())
+        review_at = self._loop.time() + REVIEW_S
+        try:
+            while True:
+                awaited: list[asyncio.Future[Any]] = [incoming, self._changed]
+                await asyncio.wait(awaited, timeout=review_at - self._loop.time(), return_when=asyncio.FIRST_COMPLETED)
+                if incoming.done():
+                    if (message := incoming.result()) is None:
+                        return
+                    self._receive(REQUEST.decode(message))
+                    incoming = asyncio.ensure_future(receive())
+                if is_review := self._loop.time() >= review_at:
+                    review_at = self._loop.time() + REVIEW_S
+                await self._respond(send, is_review=is_review)
+        finally:
+            self._discovery.state.unwatch(self._service_changed)
+            self._reset_hold()
+            incoming.cancel()
+            await self._watch.close()
+            await asyncio.gather(incoming, return_exceptions=True)
+
+    async def _respond(self, send: Send, *, is_review: bool) -> None:
+        service = await self._discovery.authorized(self._proxy_id, self._token)
+        if has_changed := self._changed.done():
+            self._changed = self._loop.create_future()
+        if service is None:
+            if is_review:
+                raise GRPCError(Status.NOT_FOUND, f'no proxy "{self._proxy_id}" is registered at this agent')
+            return
+        if is_review:
+            self._delta.retry()
+        if has_changed or is_review:
+            self._rebuild(service)
+        for response in self._delta.take():
+            await send(encode_message(response.encode()))
+
+    def _receive(self, request: DeltaRequest) -> None:
+        if not request.type_url:
+            raise GRPCError(Status.INVALID_ARGUMENT, "type URL is required for ADS")
+        if request.error is not None:
+            self._discovery.sparing.say(
+                self._discovery.log.error,
+                "got error response from envoy proxy",
+                proxy=self._proxy_id[:STATUS_TEXT_MAX],
+                error=rejection_reason(request.error),
+            )
+        self._delta.receive(request)
+
+    def _rebuild(self, service: NodeService) -> None:
+        central = self._discovery.central
+        if central is not None and central.is_pending(service.id):
+            return
+        snapshot = self._watch.snapshot(service)
+        if snapshot is None:
+            return
+        if snapshot.is_complete:
+            self._reset_hold()
+        elif not self._is_hold_over:
+            self._hold = self._hold or self._loop.call_later(UPSTREAMS_WAIT_S, self._end_hold)
+            return
+        built = SidecarResources(snapshot)
+        for problem in built.problems:
+            if problem not in self._problems:
+                self._discovery.log.warn("Part of a proxy's configuration is left out", proxy=service.id, error=problem)
+        self._problems = built.problems
+        self._delta.offer(built.resources, is_complete=snapshot.is_complete)
+
+    def _end_hold(self) -> None:
+        self._is_hold_over = True
+        self._wake()
+
+    def _reset_hold(self) -> None:
+        if self._hold is not None:
+            self._hold.cancel()
+        self._hold, self._is_hold_over = None, False
+
+    def _service_changed(self, identity: str) -> None:
+        if identity == self._proxy_id:
+            self._wake()
+
+    def _wake(self) -> None:
+        if not self._changed.done():
+            self._changed.set_result(None)
+
+
+def rejection_reason(text: str) -> str:
+    """Envoy's error for the log. It may quote a whole resource, private key included, before or after the reason."""
+    text = re.sub(r"-----BEGIN [^\"]*", "<PEM>", " ".join(text.split()))
+    half = STATUS_TEXT_MAX // 2
+    return text if len(text) <= STATUS_TEXT_MAX else f"{text[:half]} ... {text[-half:]}"

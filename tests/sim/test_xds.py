@@ -1,0 +1,188 @@
+"""xDS streams of whole agents, in virtual time. What Envoy makes of the resources is shown by `conformance.envoy`."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import DataReceived, ResponseReceived, TrailersReceived
+
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.wire import grpc, xds
+from pyconsul_agent.wire.protobuf import Message, Subs, Text, Texts, bytes_field, number_field
+from testbed.acl_cluster import ROOT, rule, simulate
+
+ON = {"connect": {"enabled": True}, "ports": {"grpc": 8502}}
+REGISTER, SIDECAR, PUBLIC = "PUT /v1/agent/service/register", "web-sidecar-proxy", "public_listener:0.0.0.0:21000"
+SOMEBODY_MAY = "consul-intentions-layer4"
+RESOURCE = Message(lambda name, body: (name, body), Text(3, "name"), Text(2, "body"))
+RESPONSE = Message(dict, Subs(2, "resources", RESOURCE), Text(5, "nonce"), Texts(6, "removed"))
+
+
+class Subscriber:
+    """Accepts every resource of one type. `held` has their bytes as text; `status` is how the stream ended."""
+
+    def __init__(self, writer, kind, token):
+        self.held, self.status = {}, None
+        self._writer, self._kind = writer, kind
+        self._h2 = H2Connection(H2Configuration(header_encoding="ascii"))
+        self._h2.initiate_connection()
+        head = {":method": "POST", ":scheme": "http", ":path": xds.PATH, ":authority": "agent"}
+        self._h2.send_headers(1, [*head.items(), ("content-type", "application/grpc"), ("x-consul-token", token)])
+
+    def send(self, fields):
+        self._h2.send_data(1, grpc.encode_message(bytes_field(2, self._kind.encode()) + fields))
+        self._writer.write(self._h2.data_to_send())
+
+    async def read(self, reader):
+        cutter = grpc.MessageCutter()
+        while data := await reader.read(65536):
+            for event in self._h2.receive_data(data):
+                if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_ended:
+                    self.status = grpc.decode_status(dict(event.headers))
+                elif isinstance(event, DataReceived):
+                    self._h2.acknowledge_received_data(event.flow_controlled_length, 1)
+                    for response in map(RESPONSE.decode, cutter.feed(event.data)):
+                        self.held.update(response.get("resources", ()))
+                        for name in response.get("removed", ()):
+                            del self.held[name]
+                        self.send(bytes_field(6, response["nonce"].encode()))
+            self._writer.write(self._h2.data_to_send())
+
+
+@asynccontextmanager
+async def subscribed(site, api, proxy=SIDECAR, token=ROOT, minor=40, kind=xds.LISTENERS, more=b""):
+    reader, writer = await open_stream(site.env.net, api.node.ip, 8502)
+    stream = Subscriber(writer, kind, token)
+    version = bytes_field(8, bytes_field(1, number_field(1, 1) + number_field(2, minor)))
+    stream.send(bytes_field(1, bytes_field(1, proxy.encode()) + version) + more)
+    reading = asyncio.create_task(stream.read(reader))
+    await asyncio.sleep(5)
+    yield stream
+    writer.close()
+    await reading
+    await asyncio.sleep(1)
+    assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("proxy ")]
+
+
+def web(**proxy):
+    return {"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Proxy": proxy}}}
+
+
+def test_a_refused_stream_is_told_why_and_gets_nothing():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, web())
+        await api.ok(REGISTER, {"Name": "edge", "Kind": "ingress-gateway"})
+        of_proxy = await api.token(rule("service", SIDECAR, "write") + rule("service", "web", "read"))
+        for how, status, words in (
+            ({"token": ""}, 7, "permission denied"),
+            ({"token": of_proxy}, 7, "permission denied"),
+            ({"token": "unknown"}, 16, "ACL not found"),
+            ({"proxy": "edge"}, 12, "ingress-gateway is not supported"),
+            ({"proxy": "web"}, 3, "is not a proxy"),
+            ({"proxy": ""}, 3, "node.id"),
+            ({"proxy": "nobody"}, 5, 'no proxy "nobody"'),
+            ({"minor": 20}, 3, "Envoy 1.20 is too old"),
+            ({"more": b"\xff"}, 13, "unmarshalling"),
+        ):
+            async with subscribed(site, api, **how) as stream:
+                await asyncio.sleep(30 if status == 5 else 0)
+                assert (stream.status[0], stream.held) == (status, {})
+                assert words in stream.status[1]
+
+    simulate(scenario)
+
+
+def test_a_stream_waits_for_its_registration_and_follows_the_rights_of_its_token():
+    async def scenario(site):
+        api = await site.server(**ON, default_intention_policy="allow")
+        token = await api.token(rule("service", "web", "write"))
+        async with subscribed(site, api, token=token) as stream:
+            await api.ok(REGISTER, web())
+            await asyncio.sleep(1)
+            assert SOMEBODY_MAY in stream.held[PUBLIC]
+            await api.change(token, 'service "web" { policy = "write" intentions = "deny" }')
+            await asyncio.sleep(31)
+            assert SOMEBODY_MAY not in stream.held[PUBLIC]
+            await api.revoke(token)
+            await asyncio.sleep(31)
+            assert stream.status[0] == 16
+
+    simulate(scenario)
+
+
+def test_a_proxy_is_served_though_its_registration_may_not_read_defaults():
+    async def scenario(site):
+        api = await site.server(**ON, services=[{"name": "web", "connect": {"sidecar_service": {}}}])
+        async with subscribed(site, api) as stream:
+            assert PUBLIC in stream.held
+        assert any("Cannot read central configuration" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_broken_upstreams_hold_up_neither_other_upstreams_nor_intentions():
+    async def scenario(site):
+        api = await site.server(**ON)
+        upstreams = [
+            {"DestinationName": "db", "LocalBindPort": 1},
+            {"DestinationName": "far", "LocalBindPort": 2, "Datacenter": "nowhere"},
+            {"DestinationName": "none", "LocalBindPort": 3, "DestinationType": "prepared_query"},
+            {"DestinationName": "odd", "LocalBindPort": 4, "Config": {"connect_timeout_ms": "soon"}},
+        ]
+        await api.ok(REGISTER, web(Upstreams=upstreams))
+        async with subscribed(site, api) as stream:
+            assert SOMEBODY_MAY not in stream.held[PUBLIC]
+            await api.ok("PUT /v1/connect/intentions/exact?source=job&destination=web", {"Action": "allow"})
+            await asyncio.sleep(1)
+            assert "/svc/job" in stream.held[PUBLIC]
+            await asyncio.sleep(30)
+            assert set(stream.held) == {PUBLIC, "db:127.0.0.1:1", "far?dc=nowhere:127.0.0.1:2"}
+            await api.ok(REGISTER, web(Config={"envoy_public_listener_json": "{}"}))
+            await asyncio.sleep(1)
+            assert stream.held == {}
+        for words in ("connect_timeout_ms must be a number", "envoy_public_listener_json is not supported"):
+            assert sum(words in line for line in site.log) == 1
+
+    simulate(scenario)
+
+
+def test_a_proxy_gets_a_new_leaf_before_its_old_one_expires():
+    async def scenario(site):
+        quiet = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}
+        api = await site.server(**ON | quiet | {"connect": {"enabled": True, "ca_config": {"leaf_cert_ttl": "1h"}}})
+        await api.ok(REGISTER, web())
+        async with subscribed(site, api) as stream:
+            first = stream.held[PUBLIC]
+            await asyncio.sleep(0.91 * 3600)
+            held, leaf = stream.held[PUBLIC], (await api.ok("GET /v1/agent/connect/ca/leaf/web"))["CertPEM"]
+            assert (leaf in first, leaf in held) == (False, True)
+
+    simulate(scenario)
+
+
+def test_an_instance_with_a_host_name_is_left_out_of_the_endpoints():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
+        for host in ("10.0.0.77", "db.example"):
+            await api.ok(REGISTER, {"Name": "db", "ID": host, "Address": host, "Port": 1, "Connect": {"Native": True}})
+        name = "db.default.dc1.internal." + (await api.ok("GET /v1/connect/ca/roots"))["TrustDomain"]
+        async with subscribed(site, api, kind=xds.ENDPOINTS, more=bytes_field(3, name.encode())) as stream:
+            assert ("10.0.0.77" in stream.held[name], "db.example" in stream.held[name]) == (True, False)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("version", "ports"), [("1.10.11", {}), ("1.22", {"Port": 8502, "Ports": {"Plaintext": 8502, "TLS": -1}})]
+)
+def test_the_agent_tells_of_xds_as_its_presented_version_does(version, ports):
+    async def scenario(site):
+        shown = (await (await site.server(**ON, present_version=version)).ok("GET /v1/agent/self"))["xDS"]
+        assert shown.pop("SupportedProxies")["envoy"]
+        assert shown == ports
+
+    simulate(scenario)

@@ -1,0 +1,82 @@
+"""The order of incremental xDS, acknowledgements and rejections."""
+
+from pyconsul_agent.interfaces.xds import rejection_reason
+from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, DeltaRequest, Resource
+from pyconsul_agent.xds.delta import Delta
+
+KINDS = {"c": CLUSTERS, "e": ENDPOINTS, "l": LISTENERS, "r": ROUTES}
+
+
+def offer(delta, text, *, is_complete=True):
+    """`ca1` is version 1 of the cluster `a`; behind a slash comes its fallback."""
+    resources = {kind: {} for kind in KINDS.values()}
+    for word in text.split():
+        version, _, fallback = word.partition("/")
+        resources[KINDS[word[0]]][word[1]] = Resource(version, b"", Resource(fallback, b"") if fallback else None)
+    delta.offer(resources, is_complete=is_complete)
+
+
+def exchange(delta, rejected=None):
+    """What is sent in each round, until nothing is."""
+    rounds = []
+    while due := delta.take():
+        rounds.append([])
+        assert delta.take() == []
+        assert len(rounds) < 10
+        for response in due:
+            versions = [each.version for each in response.resources.values()]
+            rounds[-1] += versions + [f"-{name}" for name in response.removed]
+            delta.receive(
+                DeltaRequest(response.type_url, nonce=response.nonce, error="" if rejected in versions else None)
+            )
+    return [" ".join(each) for each in rounds]
+
+
+def connected(text):
+    delta = Delta()
+    for kind in KINDS.values():
+        delta.receive(DeltaRequest(kind, subscribe=("a", "b")))
+    assert delta.take() == []
+    offer(delta, text)
+    exchange(delta)
+    return delta
+
+
+def test_a_cluster_comes_before_the_route_to_it_and_the_old_one_goes_last():
+    delta = connected("ca1 ea1 la1 ra1")
+    offer(delta, "cb1 eb1 ez1 la1 ra2")
+    assert exchange(delta) == ["cb1 eb1", "ra2", "-a"]
+
+
+def test_endpoints_and_routes_follow_an_update_of_their_cluster_and_listener():
+    delta = connected("ca1 ea1 cb1 eb1 la1 ra1")
+    offer(delta, "ca2 ea1 cb1 eb1 la2 ra1")
+    assert exchange(delta) == ["ca2 ea1", "la2 ra1"]
+
+
+def test_a_rejected_resource_gives_way_to_its_fallback_and_holds_up_no_other():
+    delta = connected("ca1 la1 lb1")
+    offer(delta, "ca1 la2/la0 lb2")
+    assert exchange(delta, rejected="la2") == ["la2 lb2", "la2", "la0", "lb2"]
+    delta.retry()
+    assert exchange(delta) == ["la2"]
+
+
+def test_a_cluster_stays_while_the_route_away_from_it_is_rejected():
+    delta = connected("ca1 la1 ra1")
+    offer(delta, "cb1 la1 ra2")
+    assert exchange(delta, rejected="ra2") == ["cb1", "ra2"]
+
+
+def test_what_envoy_brings_along_is_removed_only_once_everything_is_known():
+    delta = Delta()
+    delta.receive(DeltaRequest(LISTENERS, initial_versions={"b": "lb1"}))
+    offer(delta, "la1", is_complete=False)
+    assert exchange(delta) == ["la1"]
+    offer(delta, "la1")
+    assert exchange(delta) == ["-b"]
+
+
+def test_a_key_that_envoy_quotes_is_not_logged():
+    quoted = 'key { inline_string: "-----BEGIN EC PRIVATE KEY-----\\nabc\\n-----END EC PRIVATE KEY-----" }\n: invalid'
+    assert rejection_reason(quoted) == 'key { inline_string: "<PEM>" } : invalid'
