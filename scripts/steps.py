@@ -81,6 +81,7 @@ STEPS = (
     Step("stranger", short="scripts/stranger", long="scripts/stranger --oldest", lane=3),
     Step("tls_golden", short="python -m conformance.tls_golden", lane=3),
     Step("tls_peer", short="python -m conformance.tls_golden --real", lane=3),
+    Step("envoy", short="python -m conformance.envoy --short", long="python -m conformance.envoy", lane=3),
     Step("acl_peer", short="python -m conformance.acl_peer", lane=3),
     Step("acl_rollout", long="python -m conformance.acl_rollout", lane=3),
     Step("simulation_tls", short=f"{SIMULATE} --tls --seeds 2", long=f"{SIMULATE} --tls --seeds 100", lane=3),
