@@ -8,6 +8,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
 
+from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.wire import grpc, xds
 from pyconsul_agent.wire.protobuf import Message, Subs, Text, Texts, bytes_field, number_field
@@ -115,7 +116,9 @@ def test_a_stream_waits_for_its_registration_and_follows_the_rights_of_its_token
 
 def test_a_proxy_is_served_though_its_registration_may_not_read_defaults():
     async def scenario(site):
-        api = await site.server(**ON, services=[{"name": "web", "connect": {"sidecar_service": {}}}])
+        api = await site.server(
+            **ON, **build.check({"services": [{"name": "web", "connect": {"sidecar_service": {}}}]})[0]
+        )
         async with subscribed(site, api) as stream:
             assert PUBLIC in stream.held
         assert any("Cannot read central configuration" in line for line in site.log)
