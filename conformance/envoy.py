@@ -121,15 +121,17 @@ class Walk:
                 {"Action": "allow", "HTTP": {"PathRegex": "/.*", "Methods": ["GET", "HEAD"]}},
             ]
         )
-        for path in ("/admin", "//admin", "/x/../admin", "/%61dmin"):
+        for path in ("/admin", "//admin", "/x/../admin", "/%61dmin", "/%2Fadmin"):
             self.gives(f"a permission denies {path}", "403", path=path)
-        self.gives("an escaped slash is refused", "400", path="/%2Fadmin")
         self.gives("an earlier permission wins", "one/admin", "two/admin", path="/admin", role="admin")
         self.gives("a later one allows the rest", "one", "two")
         self.gives("the default holds where none matches", "403", method="DELETE")
         self.gives("an upstream can override the protocol", "one", "two", port=HTTP2)
         self.checks.note("and then speaks HTTP/2", mesh.count("one", "public_listener.downstream_cx_http2_total"))
+        updates = mesh.count("one", "listener_modified")
         self.intend(Action="allow")
+        self.gives("another intention holds", "one/admin", "two/admin", path="/admin")
+        self.checks.equal("and no connection has to drain for it", mesh.count("one", "listener_modified"), updates)
 
     def routing(self) -> None:
         """Subsets, failover, splits, routes, hashing."""
@@ -158,7 +160,7 @@ class Walk:
         balancer = {"Policy": "ring_hash", "RingHashConfig": {"MinimumRingSize": 64}, "HashPolicies": hashed}
         mesh.entry("service-resolver", "api", LoadBalancer=balancer)
         self.checks.until(
-            "unused clusters go", lambda: "one.api." not in mesh.ask("web", ADMIN_PORT, "/clusters"), PATIENCE_S
+            "unused clusters go", lambda: "two.api." not in mesh.ask("web", ADMIN_PORT, "/clusters"), PATIENCE_S
         )
         self.checks.equal(
             "a hash keeps a user at one instance", len({mesh.ask("web", API, user="u") for _ in range(20)}), 1

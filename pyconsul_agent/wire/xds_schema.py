@@ -82,6 +82,7 @@ MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     },
     "envoy.config.rbac.v3.Permission": {
         "and_rules": (1, "envoy.config.rbac.v3.Permission.Set"),
+        "or_rules": (2, "envoy.config.rbac.v3.Permission.Set"),
         "any": (3, "varint"),
         "header": (4, "envoy.config.route.v3.HeaderMatcher"),
         "not_rule": (8, "envoy.config.rbac.v3.Permission"),
@@ -126,6 +127,7 @@ MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "envoy.config.route.v3.Route": {
         "match": (1, "envoy.config.route.v3.RouteMatch"),
         "route": (2, "envoy.config.route.v3.RouteAction"),
+        "typed_per_filter_config": (13, "map any"),
         "name": (14, "string"),
         "tracing": (15, "envoy.config.route.v3.Tracing"),
         "stat_prefix": (19, "string"),
@@ -160,7 +162,7 @@ MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "envoy.config.route.v3.RouteConfiguration": {
         "name": (1, "string"),
         "virtual_hosts": (2, "envoy.config.route.v3.VirtualHost"),
-        "validate_clusters": (7, "wrapper"),
+        "typed_per_filter_config": (16, "map any"),
     },
     "envoy.config.route.v3.RouteMatch": {
         "prefix": (1, "string"),
@@ -174,14 +176,20 @@ MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
         "name": (1, "string"),
         "domains": (2, "string"),
         "routes": (3, "envoy.config.route.v3.Route"),
+        "typed_per_filter_config": (15, "map any"),
         "retry_policy": (16, "envoy.config.route.v3.RetryPolicy"),
     },
     "envoy.config.route.v3.WeightedCluster": {
         "clusters": (1, "envoy.config.route.v3.WeightedCluster.ClusterWeight"),
         "header_name": (4, "string"),
     },
-    "envoy.config.route.v3.WeightedCluster.ClusterWeight": {"name": (1, "string"), "weight": (2, "wrapper")},
+    "envoy.config.route.v3.WeightedCluster.ClusterWeight": {
+        "name": (1, "string"),
+        "weight": (2, "wrapper"),
+        "typed_per_filter_config": (10, "map any"),
+    },
     "envoy.extensions.filters.http.rbac.v3.RBAC": {"rules": (1, "envoy.config.rbac.v3.RBAC")},
+    "envoy.extensions.filters.http.rbac.v3.RBACPerRoute": {"rbac": (2, "envoy.extensions.filters.http.rbac.v3.RBAC")},
     "envoy.extensions.filters.http.router.v3.Router": {},
     "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager": {
         "stat_prefix": (2, "string"),
@@ -195,11 +203,6 @@ MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
             "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.UpgradeConfig",
         ),
         "normalize_path": (30, "wrapper"),
-        "merge_slashes": (33, "varint"),
-        "path_with_escaped_slashes_action": (
-            45,
-            "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.PathWithEscapedSlashesAction",
-        ),
     },
     "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.Tracing": {
         "random_sampling": (4, "envoy.type.v3.Percent")
@@ -292,6 +295,8 @@ MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
         "prefix": (2, "string"),
         "suffix": (3, "string"),
         "safe_regex": (5, "envoy.type.matcher.v3.RegexMatcher"),
+        "ignore_case": (6, "varint"),
+        "contains": (7, "string"),
     },
     "envoy.type.v3.FractionalPercent": {},
     "envoy.type.v3.HashPolicy": {"source_ip": (1, "envoy.type.v3.HashPolicy.SourceIp")},
@@ -306,9 +311,6 @@ ENUMS: dict[str, dict[str, int]] = {
     "envoy.config.core.v3.RoutingPriority": {},
     "envoy.config.core.v3.TrafficDirection": {"INBOUND": 1, "OUTBOUND": 2},
     "envoy.config.rbac.v3.RBAC.Action": {"ALLOW": 0},
-    "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.PathWithEscapedSlashesAction": {
-        "REJECT_REQUEST": 2
-    },
     "envoy.extensions.transport_sockets.tls.v3.SubjectAltNameMatcher.SanType": {"URI": 3},
     "envoy.extensions.transport_sockets.tls.v3.TlsParameters.TlsProtocol": {"TLSv1_2": 3},
 }

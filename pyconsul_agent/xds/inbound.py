@@ -6,13 +6,20 @@ import re
 
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ExposePath, NodeService
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
-from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.wire.xds import Document, typed
 from pyconsul_agent.xds import elements, rbac
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import ProxySnapshot
 
 LOCAL_APP, PUBLIC = "local_app", "public_listener"
+PUBLIC_ROUTES = "inbound/public_listener"
+HTTP_RBAC = "envoy.filters.http.rbac"
 EVERYWHERE = "0.0.0.0"  # noqa: S104
+
+
+def speaks_http(proxy: ConnectProxyConfig) -> bool:
+    """Whether requests are judged one by one."""
+    return Settings(proxy.config).protocol() in HTTP
 
 
 def local_cluster(proxy: ConnectProxyConfig) -> Document:
@@ -30,9 +37,7 @@ def public_listener(snapshot: ProxySnapshot) -> Document:
     """Mutual TLS for services of the trust domain, then intentions."""
     settings = Settings(snapshot.service.proxy.config)
     settings.refuse("envoy_public_listener_json")
-    is_http = settings.protocol() in HTTP
-    rules = rbac.rules(snapshot.intentions, default_allow=snapshot.default_allow, is_http=is_http)
-    filters = [_http_filter(snapshot, settings, rules)] if is_http else _tcp_filters(rules)
+    filters = [_http_filter()] if speaks_http(snapshot.service.proxy) else _tcp_filters(snapshot)
     services = {"prefix": f"spiffe://{snapshot.roots.trust_domain}/ns/default/dc/"}
     tls = elements.extension(
         "tls",
@@ -43,27 +48,40 @@ def public_listener(snapshot: ProxySnapshot) -> Document:
     return _listener(PUBLIC, snapshot.service, port, {"filters": filters, "transport_socket": tls})
 
 
-def _tcp_filters(rules: Document) -> list[Document]:
+def _tcp_filters(snapshot: ProxySnapshot) -> list[Document]:
+    rules = rbac.rules(snapshot.intentions, default_allow=snapshot.default_allow, is_http=False)
     message = "envoy.extensions.filters.network.rbac.v3.RBAC"
     check = elements.extension("envoy.filters.network.rbac", message, {"stat_prefix": "connect_authz", "rules": rules})
     return [check, elements.tcp_proxy(PUBLIC, LOCAL_APP)]
 
 
-def _http_filter(snapshot: ProxySnapshot, settings: Settings, rules: Document) -> Document:
+def _http_filter() -> Document:
+    """Denies every request, unless `public_routes` replace its rules."""
+    nobody = {"rules": rbac.rules((), default_allow=False, is_http=True)}
+    config = {
+        "rds": {"route_config_name": PUBLIC_ROUTES, "config_source": elements.BY_ADS},
+        "upgrade_configs": [{"upgrade_type": "websocket"}],
+        "normalize_path": True,
+    }
+    check = elements.extension(HTTP_RBAC, "envoy.extensions.filters.http.rbac.v3.RBAC", nobody)
+    return elements.http_proxy(PUBLIC, config, check)
+
+
+def public_routes(snapshot: ProxySnapshot) -> Document:
+    """The route of the public listener for HTTP, with the intentions.
+
+    compat: Consul has them in the listener, where a change does not reach the connections that sidecars keep open.
+    """
+    settings = Settings(snapshot.service.proxy.config)
     action = {
         "cluster": LOCAL_APP,
         "timeout": settings.ms_as_ns("local_request_timeout_ms"),
         "idle_timeout": settings.ms_as_ns("local_idle_timeout_ms"),
     }
-    config: Document = {
-        "route_config": _inline_route(PUBLIC, {"prefix": "/"}, action),
-        "upgrade_configs": [{"upgrade_type": "websocket"}],
-        "normalize_path": True,
-    }
-    if rbac.denies_paths(snapshot.intentions):
-        config |= {"merge_slashes": True, "path_with_escaped_slashes_action": "REJECT_REQUEST"}
-    message = "envoy.extensions.filters.http.rbac.v3.RBAC"
-    return elements.http_proxy(PUBLIC, config, elements.extension("envoy.filters.http.rbac", message, {"rules": rules}))
+    rules = rbac.rules(snapshot.intentions, default_allow=snapshot.default_allow, is_http=True)
+    check = typed("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
+    route = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
+    return elements.route_table(PUBLIC_ROUTES, [route])
 
 
 def exposed(service: NodeService, path: ExposePath) -> tuple[Document, Document]:
@@ -75,14 +93,10 @@ def exposed(service: NodeService, path: ExposePath) -> tuple[Document, Document]
     at = elements.address(proxy.local_service_address or LOOPBACK, path.local_path_port)
     letters = re.sub(r"[^a-zA-Z0-9]", "", path.path)
     name = f"exposed_path_filter_{letters}_{path.listener_port}"
-    routes = _inline_route(name, {"path": path.path}, {"cluster": cluster})
+    routes = elements.route_table(name, [{"match": {"path": path.path}, "route": {"cluster": cluster}}])
     chain = {"filters": [elements.http_proxy(name, {"route_config": routes})]}
     listener = _listener(f"exposed_path_{letters}", service, path.listener_port, chain)
     return _static_cluster(cluster, at, protocol, Settings(proxy.config)), listener
-
-
-def _inline_route(name: str, match: Document, action: Document) -> Document:
-    return {**elements.route_table(name, [{"match": match, "route": action}]), "validate_clusters": False}
 
 
 def _listener(name: str, service: NodeService, port: int, chain: Document) -> Document:

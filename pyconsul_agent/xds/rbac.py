@@ -15,6 +15,8 @@ from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds.elements import header_matchers, string_matcher
 
 ANY: Document = {"any": True}
+AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for text in ("//", "%2f", "%5c")]
+"""An application may read these as another path, so they match every path that is denied."""
 
 
 def rules(intentions: Sequence[Intention], *, default_allow: bool, is_http: bool) -> Document:
@@ -43,15 +45,6 @@ def rules(intentions: Sequence[Intention], *, default_allow: bool, is_http: bool
     return {"action": "ALLOW", "policies": policies}
 
 
-def denies_paths(intentions: Sequence[Intention]) -> bool:
-    """Whether another spelling of a path could get around a permission."""
-    return any(
-        each.action != "allow" and each.http is not None and _path(each.http)
-        for intention in intentions
-        for each in intention.permissions or ()
-    )
-
-
 def _principal(service: str) -> Document:
     """A service of any datacenter. No regular expression: Envoy rejects those of long names as too large."""
     suffix = Identity("", "", service).uri.partition("/dc/")[2]
@@ -63,7 +56,7 @@ def _permitted(permissions: Sequence[IntentionPermission], default_allow: bool) 
     permitted: list[Document] = []
     not_denied: list[Document] = []
     for each in (*permissions, IntentionPermission(action="allow" if default_allow else "deny")):
-        conditions = _conditions(each.http or IntentionHTTPPermission())
+        conditions = _conditions(each)
         if each.action == "allow":
             permitted.append({"and_rules": {"rules": conditions + not_denied}})
         else:
@@ -71,12 +64,10 @@ def _permitted(permissions: Sequence[IntentionPermission], default_allow: bool) 
     return permitted
 
 
-def _conditions(http: IntentionHTTPPermission) -> list[Document]:
+def _conditions(permission: IntentionPermission) -> list[Document]:
+    http = permission.http or IntentionHTTPPermission()
     found: list[Document] = [{"header": each} for each in header_matchers(http)]
-    if path := _path(http):
-        found.append({"url_path": {"path": path}})
+    if path := string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex):
+        paths = [path] if permission.action == "allow" else [path, *AMBIGUOUS_PATHS]
+        found.append({"or_rules": {"rules": [{"url_path": {"path": each}} for each in paths]}})
     return found or [ANY]
-
-
-def _path(http: IntentionHTTPPermission) -> Document | None:
-    return string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex)

@@ -23,9 +23,13 @@ class SidecarResources:
         proxy = snapshot.service.proxy
         with self._part("public listener"):
             self._add(CLUSTERS, inbound.local_cluster(proxy))
-            # Envoy keeps the old listener when it rejects a new one, and so the old intentions.
-            closed = inbound.public_listener(replace(snapshot, intentions=(), default_allow=False))
-            self._add(LISTENERS, inbound.public_listener(snapshot), _resource(LISTENERS, closed))
+            # Envoy keeps an old resource when it rejects the new one, and so the old intentions.
+            closed = replace(snapshot, intentions=(), default_allow=False)
+            if inbound.speaks_http(proxy):
+                self._add(ROUTES, inbound.public_routes(snapshot), _resource(ROUTES, inbound.public_routes(closed)))
+            self._add(
+                LISTENERS, inbound.public_listener(snapshot), _resource(LISTENERS, inbound.public_listener(closed))
+            )
         for path in proxy.expose.paths or ():
             with self._part(f"exposed path {path.path}"):
                 cluster, listener = inbound.exposed(snapshot.service, path)

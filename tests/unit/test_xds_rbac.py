@@ -26,7 +26,7 @@ CHOICES = (
 
 
 def holds(rule, uri, path):
-    ((kind, inner),) = rule.items()
+    kind, inner = next(iter(rule.items()))
     return {
         "any": lambda: inner,
         "not_id": lambda: not holds(inner, uri, path),
@@ -34,7 +34,10 @@ def holds(rule, uri, path):
         "or_ids": lambda: any(holds(each, uri, path) for each in inner["ids"]),
         "and_rules": lambda: all(holds(each, uri, path) for each in inner["rules"]),
         "authenticated": lambda: uri.endswith(inner["principal_name"]["suffix"]),
-        "url_path": lambda: path.startswith(inner["path"]["prefix"]),
+        "or_rules": lambda: any(holds(each, uri, path) for each in inner["rules"]),
+        "url_path": lambda: holds(inner["path"], uri, path),
+        "prefix": lambda: path.startswith(inner),
+        "contains": lambda: inner in path,
     }[kind]()
 
 
