@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from email.utils import formatdate
+from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
@@ -281,7 +281,7 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
     wanted = options.ui_config
     if not wanted.enabled and not wanted.dir:
         return None
-    since = formatdate(env.clock.wall_ns() // 1_000_000_000, usegmt=True)
+    since = format_date_time(env.clock.wall_ns() // 1_000_000_000)
     settings = {"dashboards": dict(wanted.dashboard_url_templates)}
     return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
@@ -47,7 +46,10 @@ def nearest_datacenters(names: Sequence[str], here: VivaldiCoordinate, maps: Seq
     """`names` by the median distance to the servers of each; those without coordinates last, ties in their order."""
     known = {entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in maps}
     distances = {
-        name: statistics.median_high([distance_s(here, other) for other in known.get(name) or ()] or [math.inf])
-        for name in names
+        name: _high_median([distance_s(here, other) for other in known.get(name) or ()] or [math.inf]) for name in names
     }
     return sorted(names, key=lambda name: distances[name])
+
+
+def _high_median(values: list[float]) -> float:
+    return sorted(values)[len(values) // 2]

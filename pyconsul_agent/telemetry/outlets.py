@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
-from decimal import Decimal
 
 from pyconsul_agent.env.base import Datagrams, Net, Resolver, open_stream
 from pyconsul_agent.env.log import Log
@@ -54,7 +53,11 @@ def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
 def _decimal(value: float) -> str:
     """All digits that the value has, without an exponent."""
     text = repr(float(value))
-    return f"{Decimal(text):f}" if "e" in text else text.removesuffix(".0")
+    if "e" not in text:
+        return text.removesuffix(".0")
+    from decimal import Decimal  # seldom needed, and 0.3 MiB
+
+    return f"{Decimal(text):f}"
 
 
 def _plain(name: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from decimal import Decimal
 
 from pyconsul_agent.telemetry.quantiles import QUANTILES
 
@@ -79,6 +78,8 @@ def go_number(value: float) -> str:
         return "+Inf" if value > 0 else "-Inf"
     if not value:
         return "0"
+    from decimal import Decimal  # seldom needed, and 0.3 MiB
+
     sign, digits, power = Decimal(repr(float(value))).normalize().as_tuple()
     assert isinstance(power, int)
     exponent = len(digits) + power - 1

@@ -18,7 +18,6 @@ import operator
 import re
 import typing
 from collections.abc import Callable, Mapping
-from decimal import Decimal
 from typing import Any, cast
 
 from pyconsul_agent.structs.base import Duration, GoTime, omitting_true
@@ -162,6 +161,8 @@ def _float(value: float) -> str:
         return f"{mantissa.removesuffix('.0')}e{sign}{digits if sign == '-' else digits.rjust(2, '0')}"
     text = repr(value)
     if "e" in text:
+        from decimal import Decimal  # seldom needed, and 0.3 MiB
+
         text = format(Decimal(text), "f")
     return text.removesuffix(".0")
 

@@ -5,7 +5,6 @@ No answer here holds anything of the request.
 
 from __future__ import annotations
 
-import html
 from urllib.parse import quote
 
 from pyconsul_agent.acl.access import needs
@@ -68,6 +67,6 @@ class Outside:
 def _moved(to: str, method: str) -> Response:
     response = Response(301, headers={"Location": quote(to, safe="/")})
     if method in ("GET", "HEAD"):
-        response.body = f'<a href="{html.escape(quote(to, safe="/"))}">Moved Permanently</a>.\n\n'.encode()
+        response.body = f'<a href="{quote(to, safe="/")}">Moved Permanently</a>.\n\n'.encode()
         response.content_type = HTML
     return response

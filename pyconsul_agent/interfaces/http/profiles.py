@@ -8,10 +8,8 @@ tasks and threads with their stacks (`goroutine`), living objects by type (`heap
 from __future__ import annotations
 
 import asyncio
-import cProfile
 import gc
 import io
-import pstats
 import sys
 import traceback
 from collections import Counter
@@ -63,6 +61,9 @@ class Profiles:
             yield BUSY.encode()
             return
         self._running = True
+        import cProfile
+        import pstats
+
         profile = cProfile.Profile()
         try:
             profile.enable()

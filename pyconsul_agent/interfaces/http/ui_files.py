@@ -13,12 +13,12 @@ import mimetypes
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from email.utils import formatdate
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
 from pathlib import Path
 from urllib.parse import quote
+from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.interfaces.http import ui_bundle
 from pyconsul_agent.interfaces.http.server.compression import accepts_gzip
@@ -85,7 +85,7 @@ class UIFiles:
             try:
                 path = (folder / wanted).resolve()
                 body = path.read_bytes() if path.is_relative_to(folder) and path != folder else None
-                changed = formatdate(path.stat().st_mtime, usegmt=True)
+                changed = format_date_time(path.stat().st_mtime)
             except (OSError, ValueError):  # no such file, a folder, or no possible name of one
                 continue
             if body is None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Mapping
-from email.utils import formatdate
+from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.env.base import Clock, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
@@ -164,5 +164,5 @@ class HTTPServer:
         """The Date header's value, made once a second."""
         second = self._clock.wall_ns() // 1_000_000_000
         if second != self._date[0]:
-            self._date = (second, formatdate(second, usegmt=True).encode())
+            self._date = (second, format_date_time(second).encode())
         return self._date[1]
