@@ -46,6 +46,10 @@ class Presented:
     """Names in answers are under `alt_domain` if the question is."""
     config_delete_cas: bool = _since(1, 11)
     """Deleting a config entry takes `?cas=`."""
+    virtual_ips: bool = _since(1, 11, 2)
+    """Leaders with Connect switch virtual IPs on, once every server has them."""
+    node_indexes: bool = _since(1, 13)
+    """The services of a node have an index of their own, which leaders switch on once every server has it."""
     peer_parameter: bool = _since(1, 13)
     """`?peer=` asks for the instances of a cluster peer, of which there are none."""
     dns_later_names: bool = _since(1, 14)
@@ -94,9 +98,13 @@ class Presented:
 
 
 def _presented(version: str) -> Presented:
-    release = tuple(int(part) for part in version.split("."))
+    return of_release(tuple(int(part) for part in version.split(".")))
+
+
+def of_release(release: tuple[int, ...]) -> Presented:
+    """The rows that a release has, such as the one in another server's `build` tag."""
     rows = {row.name: release >= row.metadata["since"] for row in fields(Presented) if row.metadata}
-    return Presented(version, **rows)
+    return Presented(".".join(map(str, release)), **rows)
 
 
 REFERENCE = _presented(CONSUL_VERSION)

@@ -126,6 +126,7 @@ METHODS: Mapping[str, Access] = {
     "Catalog.Register": VALID.judged("node:write if the node changes, service:write on the service and what it was"),
     "Catalog.ServiceList": _READ_FILTERED,
     "Catalog.ServiceNodes": _INSTANCES.hiding().filtered(visible),
+    "Catalog.VirtualIPForService": _SERVICE_READ,
     "ConfigEntry.Apply": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Delete": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Get": needs_what("service:read or intention:read on name, by kind", _reads_config_entry),

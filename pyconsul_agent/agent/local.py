@@ -15,6 +15,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
+from pyconsul_agent.structs.virtual_ip import without_assigned
 
 SERVER_SERVICE = "consul"
 SERF_CHECK = "serfHealth"
@@ -323,7 +324,7 @@ class LocalState:
                 continue
             if mine.follows_tags and mine.service.tags != theirs.tags:
                 mine.service = replace(mine.service, tags=theirs.tags)
-            mine.in_sync = same_service(mine.service, theirs)
+            mine.in_sync = same_service(mine.service, without_assigned(theirs, mine.service))
             mine.has_new_tags = mine.has_new_tags and not mine.in_sync
 
     def _compare_checks(self, remote: dict[str, HealthCheck]) -> None:

@@ -21,6 +21,7 @@ from pyconsul_agent.state import (
     registration,
     system,
     tombstone,
+    virtual_ip,
 )
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state import txn as transactions
@@ -44,11 +45,12 @@ from pyconsul_agent.structs.requests import (
     TxnResponse,
 )
 from pyconsul_agent.structs.system import SystemMetadataRequest, TombstoneRequest
+from pyconsul_agent.structs.virtual_ip import ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import decode
 
 ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("ACL"))
-LATER = frozenset(kind for kind in CommandType if kind >= CommandType.SERVICE_VIRTUAL_IP)
-"""What Consul after 1.10 added."""
+LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
+"""Of Consul after 1.10: cluster peering, resources, and numbers that only snapshots use."""
 NO_OPERATION = LATER | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
 """Known commands that are not implemented here, or by nobody. They consume their index and change nothing."""
 
@@ -229,6 +231,9 @@ def _federation_state(txn: Txn, body: bytes) -> bool | None:
 def _system_metadata(txn: Txn, body: bytes) -> bool | None:
     request = decode(SystemMetadataRequest, body)
     txn.op = request.op
+    if request.op == system.NODE_INDEXES:
+        txn.set_index(system.NODE_INDEXES)
+        return True
     if request.entry is None or request.op not in ("upsert", "delete"):
         raise RPCError(f"Invalid SystemMetadata operation '{request.op}'")
     if request.op == "upsert":
@@ -236,6 +241,10 @@ def _system_metadata(txn: Txn, body: bytes) -> bool | None:
         return True
     system.delete_metadata(txn, request.entry.key)
     return None
+
+
+def _manual_virtual_ips(txn: Txn, body: bytes) -> bool:
+    return virtual_ip.set_manual(txn, decode(ServiceVirtualIP, body))
 
 
 HANDLERS: dict[int, Handler] = {
@@ -254,6 +263,7 @@ HANDLERS: dict[int, Handler] = {
     CommandType.CONNECT_CA_LEAF: _leaf,
     CommandType.FEDERATION_STATE: _federation_state,
     CommandType.SYSTEM_METADATA: _system_metadata,
+    CommandType.UPDATE_VIRTUAL_IP: _manual_virtual_ips,
 } | {kind: _acl(kind) for kind in sorted(ACL_COMMANDS)}
 
 

@@ -1,8 +1,8 @@
 """The state as a stream of typed records, and back: what raft snapshots and `consul snapshot save` carry.
 
-The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Kinds
-that Consul after 1.10 added are carried through unread. What stands behind which gateway is in no record: it follows
-from the others, and is worked out when all have been read.
+The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Those
+of cluster peering and resources are carried through unread. What stands behind which gateway is in no record: it
+follows from the others, and is worked out when all have been read.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
-from pyconsul_agent.state import config_entry, gateway
+from pyconsul_agent.state import config_entry, gateway, node_index, virtual_ip
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
     SINGLETON,
@@ -30,7 +30,7 @@ from pyconsul_agent.state.store import (
 )
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.structs.catalog import Node, NodeService
+from pyconsul_agent.structs.catalog import Node, NodeService, ServiceName
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -44,15 +44,18 @@ from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry
+from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, PeeredServiceName, ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import build, encode, pack
 
 RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
 RECORD_BYTES_MAX = 256 * 1024 * 1024
 FEED_BYTES = 64 * 1024
+LOCAL_PEER = "peer.~:"
+"""Since 1.13 Consul puts this before the names of the catalog's indexes; it reads snapshots without it too."""
 
-OPAQUE_FIRST = (CommandType.SERVICE_VIRTUAL_IP, CommandType.FREE_VIRTUAL_IP, CommandType.KIND_SERVICE_NAMES)
-OPAQUE_LAST = tuple(kind for kind in CommandType if CommandType.PEERING_WRITE <= kind <= CommandType.RESOURCE)
+OPAQUE_FIRST = (CommandType.KIND_SERVICE_NAMES,)
+OPAQUE_LAST = tuple(kind for kind in CommandType if kind >= CommandType.PEERING_WRITE)
 OPAQUE = frozenset(OPAQUE_FIRST + OPAQUE_LAST)
 
 RARE = frozenset(
@@ -90,6 +93,10 @@ def write(image: Image, chunks: dict[str, Any]) -> Iterator[bytes]:
 
 
 def _records(image: Image, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
+    for row in _sorted(image, "service-virtual-ips"):
+        yield CommandType.SERVICE_VIRTUAL_IP, encode(row)
+    for row in _sorted(image, "free-virtual-ips"):
+        yield CommandType.FREE_VIRTUAL_IP, encode(row)
     yield from _opaque(image, OPAQUE_FIRST)
     for request in _registrations(image):
         yield CommandType.REGISTER, encode(request)
@@ -269,7 +276,19 @@ class _Loader:
 
     def _index(self, value: Any) -> None:
         index = build(IndexEntry, value)
-        self._set_index(index.key, index.value)
+        name = index.key.removeprefix(LOCAL_PEER)
+        name = name.lower() if name.startswith(node_index.PREFIX) else name
+        self._set_index(name, max(index.value, self.store.index(name)))
+
+    def _virtual_ip(self, value: Any) -> None:
+        row = build(ServiceVirtualIP, value)
+        if value and not row.service.service_name.name:  # before 1.13 there was no peer around the name
+            row = replace(row, service=PeeredServiceName(service_name=build(ServiceName, value.get(b"Service"))))
+        self.tables.virtual_ips.put(virtual_ip.row_key(row.service.service_name.name, row.service.peer), row)
+
+    def _free_virtual_ip(self, value: Any) -> None:
+        row = build(FreeVirtualIP, value)
+        self.tables.free_virtual_ips.put(virtual_ip.COUNTER if row.is_counter else virtual_ip.RELEASED, row)
 
     def _acl_bootstrap(self, value: Any) -> None:
         self._set_index("acl-token-bootstrap", build(SystemMetadataEntry, value).modify_index)
@@ -380,5 +399,7 @@ _READERS: dict[int, Callable[[_Loader, Any], None]] = {
     CommandType.CHUNKING: _Loader._chunks,
     CommandType.FEDERATION_STATE: _Loader._federation_state,
     CommandType.SYSTEM_METADATA: _Loader._system_metadata,
+    CommandType.SERVICE_VIRTUAL_IP: _Loader._virtual_ip,
+    CommandType.FREE_VIRTUAL_IP: _Loader._free_virtual_ip,
 }
 """What reads the records that every cluster may have."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state import gateway
+from pyconsul_agent.state import gateway, virtual_ip
 from pyconsul_agent.state.discovery_chain import ChainEntries, Evaluation, compile_chain, is_http_like, key
 from pyconsul_agent.state.store import Store, Tables, Txn
 from pyconsul_agent.state.table import fold, join
@@ -91,6 +91,7 @@ def put(txn: Txn, entry: ConfigEntry) -> None:
         entry = _updated_over(entry, existing)
     entry = replace(entry, create_index=created, modify_index=txn.index)
     _validate_graph(txn.tables, kind_of(entry), name_of(entry), entry)
+    virtual_ip.entry_written(txn, entry, existing)
     insert(txn, entry)
 
 
@@ -137,6 +138,8 @@ def delete(txn: Txn, kind: str, name: str) -> None:
     _validate_graph(txn.tables, kind, name, None)
     txn.delete(txn.tables.config_entries, row_key)
     txn.set_index(CONFIG_ENTRIES)
+    if kind in virtual_ip.ENTRY_KINDS and WILDCARD not in name:
+        virtual_ip.release(txn, name)
 
 
 def _updated_over(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state import gateway
+from pyconsul_agent.state import gateway, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
-from pyconsul_agent.state.store import ServiceRow, Txn, check_key, node_prefix, service_key
+from pyconsul_agent.state.store import ServiceRow, Txn, check_key, kind_index, node_prefix, service_index, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
@@ -21,16 +21,6 @@ CHECKS = "checks"
 EXTINCTION = "service_last_extinction"
 SERF_HEALTH = "serfHealth"
 CRITICAL = "critical"
-
-
-def service_index(name: str) -> str:
-    """Name of a service's entry in the index table."""
-    return f"service.{name}"
-
-
-def kind_index(kind: str) -> str:
-    """Name of the index entry of a kind of services."""
-    return f"service_kind.{kind or 'typical'}"
 
 
 # --- registration ---------------------------------------------------------------------------------------------
@@ -168,7 +158,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     problem = meta_problem(service.meta, allow_reserved=True)
     if problem:
         raise RPCError(f"Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
-    row = _stored_form(service)
+    row = virtual_ip.with_addresses(txn, _stored_form(service))
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
     gateway.service_registered(txn, node, service, existing.service if existing is not None else None)
@@ -288,6 +278,7 @@ def delete_node(txn: Txn, node: str) -> None:
         txn.delete(txn.tables.coordinates, key)
         txn.set_index("coordinates")
     txn.delete(txn.tables.nodes, fold(node))
+    node_index.node_deleted(txn, node)
     txn.set_index(NODES)
     for session in txn.tables.sessions.lookup("node", fold(node)):
         sessions.invalidate(txn, session)
@@ -305,6 +296,8 @@ def delete_service(txn: Txn, node: str, service_id: str) -> None:
     txn.set_index(CHECKS)
     txn.raise_index(SERVICES, kind_index(row.service.kind))
     others = txn.tables.services.first("name", fold(row.service.service)) is not None
+    node_index.service_deleted(txn, node)
+    virtual_ip.release(txn, row.service.service)
     gateway.service_removed(txn, row, last_of_name=not others)
     if others:
         txn.raise_index(service_index(row.service.service))

@@ -25,6 +25,7 @@ from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry
+from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, ServiceVirtualIP
 
 if TYPE_CHECKING:  # their modules are read by the first command that needs them
     from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
@@ -118,6 +119,16 @@ def check_key(node: str, check_id: str) -> bytes:
 def node_prefix(node: str) -> bytes:
     """Prefix of all keys of a node's services, checks and coordinates."""
     return fold(node) + b"\0"
+
+
+def service_index(name: str) -> str:
+    """Name of a service's entry in the index table."""
+    return f"service.{name}"
+
+
+def kind_index(kind: str) -> str:
+    """Name of the index entry of a kind of services."""
+    return f"service_kind.{kind or 'typical'}"
 
 
 def connect_names(row: ServiceRow) -> tuple[bytes, ...]:
@@ -234,6 +245,8 @@ class Tables:
         self.autopilot: Table[AutopilotConfig] = Table("autopilot-config")
         self.system_metadata: Table[SystemMetadataEntry] = Table("system-metadata")
         self.federation_states: Table[FederationState] = Table("federation-states")
+        self.virtual_ips: Table[ServiceVirtualIP] = Table("service-virtual-ips")
+        self.free_virtual_ips: Table[FreeVirtualIP] = Table("free-virtual-ips")
         self.opaque: Table[OpaqueRecord] = Table("opaque")
 
     def all(self) -> list[Table[Any]]:

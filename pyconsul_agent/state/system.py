@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pyconsul_agent.state.store import SINGLETON, Store, Txn
+from pyconsul_agent.state.store import SINGLETON, Store, Tables, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.federation import FederationState
@@ -13,6 +13,20 @@ from pyconsul_agent.structs.system import SystemMetadataEntry
 
 SYSTEM_METADATA = "system-metadata"
 FEDERATION_STATES = "federation-states"
+
+VIRTUAL_IPS = "virtual-ips"
+GATEWAY_VIRTUAL_IPS = "virtual-ips-term-gateway"
+"""Keys of system metadata that switch rules of the state on, at the same index on every server."""
+NODE_INDEXES = "pyconsul-node-indexes"
+"""Such a switch of our own, and the operation that sets it. It is in the index table, which Consul 1.8 can restore."""
+
+
+def enabled_at(tables: Tables, feature: str) -> int:
+    """The index at which a feature was switched on; 0 while it is off."""
+    if feature == NODE_INDEXES:
+        return tables.index.get(fold(feature)) or 0
+    row = tables.system_metadata.get(fold(feature))
+    return row.create_index if row is not None and row.value else 0
 
 
 def autopilot_config(store: Store, watch: WatchSet) -> tuple[int, AutopilotConfig | None]:

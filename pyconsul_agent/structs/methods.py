@@ -162,6 +162,7 @@ CATALOG_NODE_SERVICE_LIST = Method("Catalog.NodeServiceList", NodeSpecificReques
 CATALOG_REGISTER = Method("Catalog.Register", RegisterRequest, Empty, write=True, metric="catalog.register")
 CATALOG_SERVICE_LIST = Method("Catalog.ServiceList", DCSpecificRequest, IndexedServiceList)
 CATALOG_SERVICE_NODES = Method("Catalog.ServiceNodes", ServiceSpecificRequest, IndexedServiceNodes)
+CATALOG_VIRTUAL_IP = Method("Catalog.VirtualIPForService", ServiceSpecificRequest, str)
 CONFIG_ENTRY_APPLY = Method("ConfigEntry.Apply", ConfigEntryRequest, bool, where=Where.PRIMARY, write=True)
 CONFIG_ENTRY_DELETE = Method(
     "ConfigEntry.Delete", ConfigEntryRequest, ConfigEntryDeleteResponse, where=Where.PRIMARY, write=True

@@ -17,7 +17,7 @@ from pyconsul_agent.wire.gojson import render
 from pyconsul_agent.wire.msgpack import build
 
 RECORD_BYTES_MAX = 256 * 1024 * 1024
-BINARY = frozenset({"Hash"})
+BINARY = frozenset({"Hash", "IP"})
 TIMES = frozenset({"CreateTime", "ExpirationTime", "CreatedAt", "UpdatedAt", "NotBefore", "NotAfter", "RotatedOutAt"})
 TIME_VERSION = b"\x01"
 NAMES: dict[int, str] = {
@@ -53,6 +53,13 @@ NAMES: dict[int, str] = {
     CommandType.CHUNKING: "ChunkingState",
     CommandType.FEDERATION_STATE: "FederationState",
     CommandType.SYSTEM_METADATA: "SystemMetadata",
+    CommandType.SERVICE_VIRTUAL_IP: "ServiceVirtualIP",
+    CommandType.FREE_VIRTUAL_IP: "FreeVirtualIP",
+    CommandType.KIND_SERVICE_NAMES: "KindServiceName",
+    CommandType.PEERING_WRITE: "Peering",
+    CommandType.PEERING_TRUST_BUNDLE_WRITE: "PeeringTrustBundle",
+    CommandType.PEERING_SECRETS_WRITE: "PeeringSecret",
+    CommandType.RESOURCE: "Resource",
 }
 
 

@@ -97,10 +97,7 @@ def test_later_versions_filter_the_list_of_services_also_while_it_is_watched(ver
 @EACH_VERSION
 def test_later_versions_have_more_dns_names_and_answer_in_the_domain_asked(version, later):
     async def scenario(run):
-        virtual = {"consul-virtual": {"Address": "240.0.0.1"}}
-        await register(
-            run, Service={"Service": "web", "Port": 80, "Connect": {"Native": True}, "TaggedAddresses": virtual}
-        )
+        await register(run, Service={"Service": "web", "Port": 80, "Connect": {"Native": True}})
         await send(run, "/v1/query", {"Name": "q", "Service": {"Service": "web"}}, method="POST")
         names = {
             "_q._tcp.query": "10.9.0.1",
@@ -111,7 +108,9 @@ def test_later_versions_have_more_dns_names_and_answer_in_the_domain_asked(versi
         for name, address in names.items():
             found = [str(ip_address(each.data[0])) for each in (await ask(run, "client1", f"{name}.consul.")).answers]
             assert found == ([address] if later else []), name
-        for name in ("consul.virtual", "web.virtual.peer1", "web.service.far.dc", "web.service.dc1.dc1.dc", "dc"):
+        without = await ask(run, "client1", "consul.virtual.consul.")
+        assert (without.rcode, len(without.answers)) == (0 if later else NXDOMAIN, 0)
+        for name in ("web.virtual.peer1", "web.service.far.dc", "web.service.dc1.dc1.dc", "dc"):
             assert (await ask(run, "client1", f"{name}.consul.")).rcode == NXDOMAIN, name
         assert not (await ask(run, "client1", "web.virtual.consul.", "AAAA")).answers
         for asked in ("test.", "consul.") * 3:  # later replies of a server are prepared ones
@@ -121,7 +120,7 @@ def test_later_versions_have_more_dns_names_and_answer_in_the_domain_asked(versi
             assert (await ask(run, "server1", asked, "NS")).answers[0].data == (f"server1.node.dc1.{domain}",)
             assert (await ask(run, "server1", f"0a090001.addr.{asked}")).answers[0].name == f"0a090001.addr.{domain}"
 
-    with_agents(scenario, version, ports={"dns": DNS_PORT}, alt_domain="test")
+    with_agents(scenario, version, ports={"dns": DNS_PORT}, alt_domain="test", connect={"enabled": True})
 
 
 @EACH_VERSION

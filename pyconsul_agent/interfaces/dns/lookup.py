@@ -25,6 +25,7 @@ from pyconsul_agent.structs.methods import (
     CATALOG_LIST_NODES,
     CATALOG_NODE_SERVICES,
     CATALOG_SERVICE_NODES,
+    CATALOG_VIRTUAL_IP,
     HEALTH_SERVICE_NODES,
     PREPARED_QUERY_EXECUTE,
     Method,
@@ -163,10 +164,13 @@ class Lookups:
                 self._stale()
             return reply
         except RPCError as error:
-            if any(words in str(error) for words in _ABSENT):
-                raise Failed(NXDOMAIN) from error
-            self._log.error("rpc error", method=method.name, error=str(error))
-            raise Failed(SERVFAIL) from error
+            raise self._failed(method.name, error) from error
+
+    def _failed(self, method: str, error: RPCError) -> Failed:
+        if any(words in str(error) for words in _ABSENT):
+            return Failed(NXDOMAIN)
+        self._log.error("rpc error", method=method, error=str(error))
+        return Failed(SERVFAIL)
 
     async def _cached(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
         """The agent's cached answer, fetched if there is none; None when the cache is not for this."""
@@ -285,11 +289,15 @@ class Lookups:
 
     async def _virtual(self, query: Query, plan: plans.VirtualLookup, peer: str, depth: int) -> Outcome:
         """The address belongs to the service, so the health of its instances does not count."""
-        request = ServiceSpecificRequest(datacenter=plan.datacenter, service_name=plan.service, connect=True)
-        packed = resolve.virtual_address((await self._call(HEALTH_SERVICE_NODES, request)).nodes or (), plan.service)
-        if packed is None:
-            raise Failed(NXDOMAIN)
-        records = resolve.address_records(query.name or ".", packed, query.type, self.config.node_ttl_s)
+        config = self.config
+        request = ServiceSpecificRequest(
+            datacenter=plan.datacenter, service_name=plan.service, token=config.token, allow_stale=config.allow_stale
+        )
+        try:
+            packed = resolve.packed_address(await self._caller.call(CATALOG_VIRTUAL_IP, request))
+        except RPCError as error:
+            raise self._failed(CATALOG_VIRTUAL_IP.name, error) from error
+        records = resolve.address_records(query.name or ".", packed, query.type, config.node_ttl_s) if packed else []
         outcome = Outcome(NOERROR, Built(records, []))
         if not records:
             self._add_soa(outcome, query)

@@ -23,7 +23,6 @@ NODE_TYPES = frozenset({A, AAAA, ANY, TXT})
 ADDRESS_TYPES = frozenset({ANY, SRV, NS, TXT})
 """Types that take an address of either family; besides them A takes IPv4 and AAAA IPv6."""
 
-VIRTUAL_TAG = "consul-virtual"
 NAME_SERVERS_MAX = 3
 CHASED_WITHOUT_EDNS_MAX = 5
 ADDRESS_CACHE_MAX = 4096
@@ -172,15 +171,6 @@ def at_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNod
             tagged = {tag: replace(each, port=port) for tag, each in (service.tagged_addresses or {}).items()}
             found.append(replace(row, service=replace(service, port=port, tagged_addresses=tagged)))
     return found
-
-
-def virtual_address(rows: Iterable[CheckServiceNode], name: str) -> bytes | None:
-    """The virtual IP that the proxies of a service carry. A terminating gateway has one for each service behind it."""
-    for row in rows:
-        for tag, each in ((row.service.tagged_addresses if row.service else None) or {}).items():
-            if tag.lower() in (VIRTUAL_TAG, f"{VIRTUAL_TAG}:{name}") and (packed := packed_address(each.address)):
-                return packed
-    return None
 
 
 def service_ttl(service: str, config: DNSConfig) -> int:

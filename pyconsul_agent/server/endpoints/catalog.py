@@ -13,7 +13,7 @@ from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_regist
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered, node_id_problem, propose
 from pyconsul_agent.server.seams import Endpoint, Proposer, Read
-from pyconsul_agent.state import catalog
+from pyconsul_agent.state import catalog, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import ServiceRow, Store
 from pyconsul_agent.state.table import fold
@@ -144,6 +144,7 @@ class Catalog:
             Endpoint(methods.CATALOG_NODE_SERVICES, self.node_services),
             Endpoint(methods.CATALOG_NODE_SERVICE_LIST, self.node_service_list),
             Endpoint(methods.CATALOG_GATEWAY_SERVICES, self.gateway_services),
+            Endpoint(methods.CATALOG_VIRTUAL_IP, self.virtual_ip),
         ]
 
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
@@ -244,7 +245,7 @@ class Catalog:
         check_filter(request.filter, NodeService)
 
         def query(watch: WatchSet) -> IndexedNodeServices:
-            index, node, services = catalog.node_services(self._store, watch, request.node)
+            index, node, services = self._node(watch, request.node)
             if node is None:
                 return IndexedNodeServices(index=index, node_services=None)
             kept = filtered(request.filter, NodeService, services) or ()
@@ -261,7 +262,7 @@ class Catalog:
         check_filter(request.filter, NodeService)
 
         def query(watch: WatchSet) -> IndexedNodeServiceList:
-            index, node, services = catalog.node_services(self._store, watch, request.node)
+            index, node, services = self._node(watch, request.node)
             if node is None:
                 return IndexedNodeServiceList(index=index)
             if request.merge_central_config:
@@ -271,6 +272,16 @@ class Catalog:
             return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
 
         return self._blocking.run(request, query)
+
+    def _node(self, watch: WatchSet, name: str) -> tuple[int, Node | None, list[NodeService]]:
+        index, node, services = catalog.node_services(self._store, watch, name)
+        if self._presented.node_indexes:
+            index = node_index.index_of(self._store, node, services) or index
+        return index, node, services
+
+    async def virtual_ip(self, request: ServiceSpecificRequest) -> str:
+        """The virtual IP of a service; empty if it has none."""
+        return virtual_ip.address_of(self._store.tables, request.service_name)
 
     def gateway_services(self, request: ServiceSpecificRequest) -> Read[IndexedGatewayServices]:
         """Services behind a gateway."""

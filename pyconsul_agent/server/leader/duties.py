@@ -12,6 +12,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
 from pyconsul_agent.server.leader.entries import establish_entries
+from pyconsul_agent.server.leader.features import Features
 from pyconsul_agent.server.leader.intentions import IntentionMigration, establish_intentions
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
@@ -61,6 +62,10 @@ def make_leader_loop(
         connect_enabled=config.connect_enabled, is_primary=config.is_primary,
         servers=lambda: core.datacenters.servers_in(config.datacenter),
     )  # fmt: skip
+    features = Features(
+        store, raft, config, log,
+        servers=lambda: core.datacenters.servers_in(config.datacenter), configuration=lambda: raft.configuration()[0],
+    )  # fmt: skip
     return LeaderLoop(
         raft,
         Reconciler(
@@ -71,6 +76,7 @@ def make_leader_loop(
         members=core.lan.members,
         announce=lambda: core.lan.user_event(NEW_LEADER, config.node_name.encode()),
         establish=(
+            features.establish,
             *access.establish,
             *Establishment(store, raft, config, log).steps(),
             *([ca.establish] if ca else []),
@@ -85,7 +91,7 @@ def make_leader_loop(
             *access.duties,
             *([("connect CA", ca.run)] if ca else []),
         ),
-        later=(*methods.federation.duties(), ("intentions", migration.run)),
+        later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
         measure=meter,
     )  # fmt: skip
 

@@ -1,0 +1,71 @@
+"""A leader switches on the rules of the state that later versions have, once every server presents such a version."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.serf.consul import ServerInfo
+from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
+from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
+from pyconsul_agent.structs.raft import Configuration
+from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
+from pyconsul_agent.version import Presented, of_release
+
+LOOK_INTERVAL_S = 5.0
+
+
+class Features:
+    """`servers` are those that gossip knows. One that only the raft configuration has may be of any version."""
+
+    def __init__(
+        self,
+        store: Store,
+        proposer: Proposer,
+        config: ServerConfig,
+        log: Log,
+        *,
+        servers: Callable[[], Iterable[ServerInfo]],
+        configuration: Callable[[], Configuration],
+    ) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._config = config
+        self._log = log
+        self._servers = servers
+        self._configuration = configuration
+
+    async def establish(self) -> None:
+        """Switch on what all servers have by now. Raises RPCError."""
+        for feature in self._missing():
+            known = {server.id: of_release(server.build) for server in self._servers()}
+            complete = all(server.id in known for server in self._configuration().servers or ())
+            if complete and all(feature in self._of(version) for version in known.values()):
+                await self._enable(feature)
+                self._log.info("all servers support a feature, enabled it", feature=feature)
+
+    async def run(self) -> None:
+        """Until all are on. Raises RPCError."""
+        while self._missing():
+            await asyncio.sleep(LOOK_INTERVAL_S)
+            await self.establish()
+
+    async def _enable(self, feature: str) -> None:
+        if feature == NODE_INDEXES:  # which changes nothing in a Consul that joins later and reads the log
+            kind, request = CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, SystemMetadataRequest(op=feature)
+        else:
+            entry = SystemMetadataEntry(key=feature, value="true")
+            kind, request = CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=entry)
+        await propose(self._proposer, kind, request)
+
+    def _missing(self) -> list[str]:
+        return [each for each in self._of(self._config.presented) if not enabled_at(self._store.tables, each)]
+
+    def _of(self, version: Presented) -> list[str]:
+        mesh = [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if version.virtual_ips and self._config.connect_enabled else []
+        return mesh + ([NODE_INDEXES] if version.node_indexes else [])

@@ -1,0 +1,39 @@
+"""An index for each node and its services, so that who watches one node is not answered when another changes.
+
+Rows tell when they were written; only deletions need entries in the index table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from pyconsul_agent.state.store import Store, Txn
+from pyconsul_agent.state.system import NODE_INDEXES, enabled_at
+from pyconsul_agent.structs.catalog import Node, NodeService
+
+PREFIX = "node."
+EXTINCTION = "node_last_extinction"
+
+
+def service_deleted(txn: Txn, node: str) -> None:
+    """A node has lost an instance."""
+    if enabled_at(txn.tables, NODE_INDEXES):
+        txn.set_index(PREFIX + node.lower())
+
+
+def node_deleted(txn: Txn, node: str) -> None:
+    """A node has gone, after its services."""
+    txn.delete_index(PREFIX + node.lower())
+    if enabled_at(txn.tables, NODE_INDEXES):
+        txn.set_index(EXTINCTION)
+
+
+def index_of(store: Store, node: Node | None, services: Iterable[NodeService]) -> int:
+    """0 while the feature is off. Never below the index that switched it on: earlier deletions left no trace."""
+    since = enabled_at(store.tables, NODE_INDEXES)
+    if not since:
+        return 0
+    if node is None:
+        return max(since, store.index(EXTINCTION))
+    written = (each.modify_index for each in services)
+    return max(since, store.index(PREFIX + node.node.lower()), node.modify_index, *written)

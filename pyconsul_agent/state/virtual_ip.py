@@ -1,0 +1,152 @@
+"""Virtual IPs: one address of 240.0.0.0/4 for each service in the mesh (docs/versions.md#virtual-ips).
+
+No command carries the address. Each server works it out, so the order of assigning and releasing must be Consul's.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.state.store import ServiceRow, Tables, Txn, kind_index, service_index, service_key
+from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.table import fold, join
+from pyconsul_agent.structs import config_kinds as kinds
+from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, ServiceName
+from pyconsul_agent.structs.config_entry import TerminatingGatewayConfigEntry
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
+from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG, FreeVirtualIP, PeeredServiceName, ServiceVirtualIP
+
+TABLE = "service-virtual-ips"
+NETWORK = 0xF000_0000
+OFFSET_END = 0x0FFF_FFFE
+IPV4_IN_IPV6 = bytes(10) + b"\xff\xff"
+COUNTER, RELEASED = b"counter", b"released"
+"""The two rows of the free table. compat: Consul's key ignores the address, so only the last released one is reused."""
+ENTRY_KINDS = (
+    kinds.SERVICE_DEFAULTS,
+    kinds.SERVICE_INTENTIONS,
+    kinds.SERVICE_RESOLVER,
+    kinds.SERVICE_ROUTER,
+    kinds.SERVICE_SPLITTER,
+)
+"""Config entries that give their service an address, and hold it."""
+
+
+def row_key(name: str, peer: str = "") -> bytes:
+    """Key in the table of assigned addresses."""
+    return join(fold(peer), fold(name))
+
+
+def address_of(tables: Tables, name: str) -> str:
+    """The virtual IP of a service; empty if it has none."""
+    row = tables.virtual_ips.get(row_key(name))
+    return "" if row is None else ".".join(map(str, (NETWORK | _offset(row.ip)).to_bytes(4)))
+
+
+def _offset(ip: bytes) -> int:
+    return int.from_bytes(ip[-4:])
+
+
+def _assign(txn: Txn, name: str) -> str:
+    if txn.tables.virtual_ips.get(row_key(name)) is None:
+        service = PeeredServiceName(service_name=ServiceName(name=name))
+        row = ServiceVirtualIP(service=service, ip=_next(txn), create_index=txn.index, modify_index=txn.index)
+        txn.put(txn.tables.virtual_ips, row_key(name), row)
+        txn.raise_index(TABLE)
+    return address_of(txn.tables, name)
+
+
+def _next(txn: Txn) -> bytes:
+    free = txn.tables.free_virtual_ips
+    if released := free.get(RELEASED):
+        txn.delete(free, RELEASED)
+        return released.ip
+    offset = _offset((free.get(COUNTER) or FreeVirtualIP()).ip) + 1
+    if offset >= OFFSET_END:
+        raise RPCError("cannot allocate any more unique service virtual IPs")
+    ip = IPV4_IN_IPV6 + offset.to_bytes(4)
+    txn.put(free, COUNTER, FreeVirtualIP(ip=ip, is_counter=True))
+    return ip
+
+
+def release(txn: Txn, name: str, *, gateway: str = "") -> None:
+    """Take the address back unless an instance, an entry or a terminating gateway other than `gateway` holds it.
+
+    compat: a proxy does not hold the address of its destination.
+    """
+    tables, key = txn.tables, fold(name)
+    row = tables.virtual_ips.get(row_key(name))
+    if row is None or not enabled_at(tables, VIRTUAL_IPS) or tables.services.first("name", key):
+        return
+    if any(tables.config_entries.get(join(fold(kind), key)) for kind in ENTRY_KINDS):
+        return
+    if enabled_at(tables, GATEWAY_VIRTUAL_IPS) and any(
+        link.gateway_kind == kinds.TERMINATING_GATEWAY and link.gateway.name != gateway
+        for link in tables.gateway_services.lookup("service", key)
+    ):
+        return
+    txn.delete(tables.virtual_ips, row_key(name))
+    txn.put(tables.free_virtual_ips, RELEASED, FreeVirtualIP(ip=row.ip))
+    txn.raise_index(TABLE)
+
+
+def with_addresses(txn: Txn, service: NodeService) -> NodeService:
+    """An instance that is being registered, with the virtual IPs that lead to it. Raises RPCError."""
+    added: dict[str, ServiceAddress] = {}
+    is_proxy = service.kind == CONNECT_PROXY
+    name = service.proxy.destination_service_name if is_proxy else service.service
+    if (is_proxy or service.connect.native) and name and enabled_at(txn.tables, VIRTUAL_IPS):
+        added[VIRTUAL_TAG] = ServiceAddress(address=_assign(txn, name), port=service.port)
+    if service.kind == kinds.TERMINATING_GATEWAY and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
+        added |= _behind(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
+    return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **added}) if added else service
+
+
+def _linked(entry: kinds.ConfigEntry | None) -> list[str]:
+    return [each.name for each in entry.services or ()] if isinstance(entry, TerminatingGatewayConfigEntry) else []
+
+
+def _behind(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddress]:
+    return {f"{VIRTUAL_TAG}:{name}": ServiceAddress(address=_assign(txn, name)) for name in _linked(entry)}
+
+
+def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntry | None) -> None:
+    """A config entry is about to replace `existing`. Raises RPCError."""
+    name = kinds.name_of(entry)
+    if kinds.kind_of(entry) in ENTRY_KINDS and kinds.WILDCARD not in name and enabled_at(txn.tables, VIRTUAL_IPS):
+        _assign(txn, name)
+    if not isinstance(entry, TerminatingGatewayConfigEntry) or not enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
+        return
+    if isinstance(existing, TerminatingGatewayConfigEntry) and existing.services == entry.services:
+        return
+    addresses = _behind(txn, entry)
+    for row in txn.tables.services.lookup("name", fold(name)):
+        _readdress(txn, row, addresses)
+    for service in _linked(existing):
+        if f"{VIRTUAL_TAG}:{service}" not in addresses and not txn.tables.services.first("connect", fold(service)):
+            release(txn, service, gateway=name)
+
+
+def _readdress(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:
+    old = row.service.tagged_addresses
+    tagged = {tag: each for tag, each in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")} | addresses
+    if tagged != old:
+        service = replace(row.service, tagged_addresses=tagged, modify_index=txn.index)
+        txn.put(txn.tables.services, service_key(row.node, service.id), replace(row, service=service))
+        txn.raise_index("services", service_index(service.service), kind_index(service.kind))
+
+
+def set_manual(txn: Txn, asked: ServiceVirtualIP) -> bool:
+    """Give a service further addresses, which other services lose. False if it has no virtual IP."""
+    table, key = txn.tables.virtual_ips, row_key(asked.service.service_name.name, asked.service.peer)
+    if key not in table.rows:
+        return False
+    taken = frozenset(asked.manual_ips or ())
+    for other, row in list(table.rows.items()):
+        if row.service.service_name != asked.service.service_name and taken.intersection(row.manual_ips or ()):
+            left = tuple(ip for ip in row.manual_ips or () if ip not in taken)
+            txn.put(table, other, replace(row, manual_ips=left or None, modify_index=txn.index))
+    txn.put(table, key, replace(table.rows[key], manual_ips=asked.manual_ips, modify_index=txn.index))
+    txn.raise_index(TABLE)
+    return True

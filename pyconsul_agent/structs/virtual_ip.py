@@ -1,0 +1,45 @@
+"""Virtual IPs of services in the mesh. An `ip` is an offset from 240.0.0.0, as an address of 4 or 16 bytes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.catalog import NodeService, ServiceName
+
+VIRTUAL_TAG = "consul-virtual"
+"""The tagged address of a proxy; a terminating gateway has `consul-virtual:<service>` for each service behind it."""
+
+
+@struct
+class PeeredServiceName:
+    """Consul's `PeeredServiceName`."""
+
+    service_name: ServiceName = wire("ServiceName", default=ServiceName())
+    peer: str = wire("Peer", default="")
+
+
+@struct
+class ServiceVirtualIP:
+    """Consul's `ServiceVirtualIP`."""
+
+    service: PeeredServiceName = wire("Service", default=PeeredServiceName())
+    ip: bytes = wire("IP", default=b"")
+    manual_ips: tuple[str, ...] | None = wire("ManualIPs", default=None)
+    create_index: int = wire("CreateIndex", default=0)
+    modify_index: int = wire("ModifyIndex", default=0)
+
+
+@struct
+class FreeVirtualIP:
+    """Consul's `FreeVirtualIP`: an address that was released, or the highest one that was ever assigned."""
+
+    ip: bytes = wire("IP", default=b"")
+    is_counter: bool = wire("IsCounter", default=False)
+
+
+def without_assigned(stored: NodeService, registered: NodeService) -> NodeService:
+    """An instance of the catalog without the virtual IPs that servers have added to what was registered."""
+    own, tagged = registered.tagged_addresses or {}, stored.tagged_addresses or {}
+    kept = {tag: each for tag, each in tagged.items() if tag in own or tag.partition(":")[0] != VIRTUAL_TAG}
+    return replace(stored, tagged_addresses=kept)

@@ -1,0 +1,77 @@
+"""State that only later versions have, with whole agents in virtual time."""
+
+import asyncio
+from ipaddress import ip_address
+
+from tests.sim.single import register, send, with_agents
+from tests.sim.test_dns import DNS_PORT, ask
+from tests.sim.test_versions import EACH_VERSION
+
+MESH = {"connect": {"enabled": True}}
+
+
+async def virtual(run, name):
+    return [str(ip_address(each.data[0])) for each in (await ask(run, "client1", f"{name}.virtual.consul.")).answers]
+
+
+def test_a_sidecar_gets_a_virtual_ip_that_its_agent_leaves_alone_and_every_server_has():
+    async def scenario(run):
+        earlier = run.cluster.add("earlier", "10.0.0.31", server=True, retry_join=["10.0.0.11"], **MESH)
+        earlier.start()
+        service = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}}
+        await send(run, "/v1/agent/service/register", service, node="client1")
+        await register(run, Service={"Service": "gone"})
+        await send(run, "/v1/catalog/deregister", {"Node": "ext", "ServiceID": "gone"})
+        await asyncio.sleep(15)
+        assert await virtual(run, "web") == ["240.0.0.1"]
+        assert earlier.server.machine.state_digest() == run.nodes["server1"].server.machine.state_digest()
+        rows = earlier.server.machine.store.tables.services.scan(b"client1")
+        local = run.nodes["client1"].agent.state
+        local.compare(None, [row.service for row in rows], [])
+        assert local.services["web-sidecar-proxy"].in_sync
+
+    with_agents(scenario, "1.16.4", ports={"dns": DNS_PORT}, **MESH)
+
+
+def test_features_wait_until_the_last_earlier_server_has_left():
+    async def scenario(run):
+        flags = {"server": True, "retry_join": ["10.0.0.11"], "present_version": "1.22", **MESH}
+        later = run.cluster.add("later", "10.0.0.31", **flags)
+        later.start()
+        await asyncio.sleep(30)
+        assert (await send(run, "/v1/operator/raft/transfer-leader", method="POST"))[0] == 200
+        await asyncio.sleep(12)
+        metadata = later.server.machine.store.tables.system_metadata
+        assert (run.cluster.leader, metadata.keys()) == (later, [b"intention-format"])
+        await run.ask("server1", "PUT", "/v1/agent/leave", timeout_s=30)
+        await run.cluster.until("features", lambda: len(metadata) == 3, 30)
+
+    with_agents(scenario, **MESH)
+
+
+@EACH_VERSION
+def test_in_later_versions_the_index_of_a_node_moves_only_with_the_node(version, later):
+    async def scenario(run):
+        async def index(query=""):
+            return int((await run.ask("client1", "GET", f"/v1/catalog/node/ext{query}")).headers["x-consul-index"])
+
+        await register(run, Service={"Service": "web"})
+        seen = await index()
+        await register(run, Node="other", Service={"Service": "web"})
+        await send(run, "/v1/catalog/deregister", {"Node": "other"})
+        assert (await index() == seen) is later
+        changes = [
+            ("register", {"Address": "10.9.0.1", "Service": {"Service": "db"}}),
+            ("deregister", {"ServiceID": "db"}),
+            ("register", {"Address": "10.9.0.2"}),
+        ]
+        for verb, body in changes + ([("deregister", {})] if later else []):
+            seen = await index()
+            waiting = asyncio.create_task(index(f"?index={seen}"))
+            await asyncio.sleep(1)
+            assert not waiting.done()
+            await send(run, f"/v1/catalog/{verb}", {"Node": "ext", **body})
+            assert await waiting > seen
+        assert not len(run.nodes["server1"].server.machine.store.tables.system_metadata), "Consul 1.8 has none"
+
+    with_agents(scenario, version)
