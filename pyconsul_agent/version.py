@@ -46,6 +46,10 @@ class Presented:
     """Names in answers are under `alt_domain` if the question is."""
     config_delete_cas: bool = _since(1, 11)
     """Deleting a config entry takes `?cas=`."""
+    later_commands: bool = _since(1, 11)
+    """Consul's servers of such a release write kinds and fields that ours do not know."""
+    failover_targets: bool = _since(1, 13)
+    """Prepared queries have `Failover.Targets`."""
     virtual_ips: bool = _since(1, 11, 2)
     """Leaders with Connect switch virtual IPs on, once every server has them."""
     node_indexes: bool = _since(1, 13)

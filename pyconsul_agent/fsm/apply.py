@@ -12,11 +12,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.errors import ConsulError, DecodeError, RPCError
+from pyconsul_agent.fsm.unknown import ForeignEntry, NotApplied, read, type_name
 from pyconsul_agent.state import (
     config_entry,
     coordinate,
     intention,
     kv,
+    losses,
     prepared_query,
     registration,
     system,
@@ -28,7 +30,7 @@ from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
-from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.config_kinds import KINDS, kind_of, name_of
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.federation import FederationStateRequest
@@ -46,13 +48,13 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.system import SystemMetadataRequest, TombstoneRequest
 from pyconsul_agent.structs.virtual_ip import ServiceVirtualIP
-from pyconsul_agent.wire.msgpack import decode
+from pyconsul_agent.wire.msgpack import decode, unpack
 
 ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("ACL"))
 LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
 """Of Consul after 1.10: cluster peering, resources, and numbers that only snapshots use."""
 NO_OPERATION = LATER | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
-"""Known commands that are not implemented here, or by nobody. They consume their index and change nothing."""
+"""Known commands that are not implemented here, or by nobody. Only a note of them remains."""
 
 
 class UnknownCommand(ConsulError):
@@ -70,11 +72,11 @@ Handler = Callable[[Txn, bytes], Any]
 
 
 def _register(txn: Txn, body: bytes) -> None:
-    registration.register(txn, decode(RegisterRequest, body))
+    registration.register(txn, read(txn, RegisterRequest, body))
 
 
 def _deregister(txn: Txn, body: bytes) -> None:
-    request = decode(DeregisterRequest, body)
+    request = read(txn, DeregisterRequest, body)
     registration.deregister(txn, request.node, request.service_id, request.check_id)
 
 
@@ -103,7 +105,7 @@ def _kvs(txn: Txn, body: bytes) -> bool | None:
 
 
 def _session(txn: Txn, body: bytes) -> str | None:
-    request = decode(SessionRequest, body)
+    request = read(txn, SessionRequest, body)
     txn.op = request.op
     if request.op == "create":
         registration.session_changed(txn, sessions.create(txn, request.session))
@@ -116,7 +118,7 @@ def _session(txn: Txn, body: bytes) -> str | None:
 
 
 def _tombstone(txn: Txn, body: bytes) -> None:
-    request = decode(TombstoneRequest, body)
+    request = read(txn, TombstoneRequest, body)
     txn.op = request.op
     if request.op != "reap":
         raise RPCError(f"Invalid Tombstone operation '{request.op}'")
@@ -128,7 +130,7 @@ def _coordinates(txn: Txn, body: bytes) -> None:
 
 
 def _prepared_query(txn: Txn, body: bytes) -> None:
-    request = decode(PreparedQueryRequest, body)
+    request = read(txn, PreparedQueryRequest, body)
     txn.op = request.op
     if request.query is None:
         raise RPCError("Missing Query ID")
@@ -141,7 +143,7 @@ def _prepared_query(txn: Txn, body: bytes) -> None:
 
 
 def _txn(txn: Txn, body: bytes) -> TxnResponse:
-    request = decode(TxnRequest, body)
+    request = read(txn, TxnRequest, body)
     results, errors = transactions.run(txn, request.ops or ())
     if errors:
         return TxnResponse(results=None, errors=errors)
@@ -149,13 +151,21 @@ def _txn(txn: Txn, body: bytes) -> TxnResponse:
 
 
 def _autopilot(txn: Txn, body: bytes) -> bool | None:
-    request = decode(AutopilotSetConfigRequest, body)
+    request = read(txn, AutopilotSetConfigRequest, body)
     done = system.set_autopilot_config(txn, request.config, compare=request.cas)
     return done if request.cas else None
 
 
 def _config_entry(txn: Txn, body: bytes) -> bool | None:
-    request = decode(ConfigEntryRequest, body)
+    written = ForeignEntry(unpack(body))
+    if written.kind and written.kind not in KINDS:
+        return written.apply(txn)
+    result = _known_config_entry(txn, written.known_part())
+    written.keep(txn)
+    return result
+
+
+def _known_config_entry(txn: Txn, request: ConfigEntryRequest) -> bool | None:
     txn.op = request.op
     entry = request.entry
     if entry is None:
@@ -175,10 +185,13 @@ def _config_entry(txn: Txn, body: bytes) -> bool | None:
 
 
 def _intention(txn: Txn, body: bytes) -> None:
-    request = decode(IntentionRequest, body)
+    request = read(txn, IntentionRequest, body)
     txn.op = request.op
     if request.mutation is not None:
+        kept = len(txn.tables.opaque)
         intention.mutate(txn, request.op, request.mutation)
+        if len(txn.tables.opaque) < kept:
+            losses.note(txn, "unknown fields of a service-intentions entry in which one intention was changed")
         return
     row = request.intention or Intention()
     match request.op:
@@ -216,7 +229,7 @@ def _leaf(txn: Txn, body: bytes) -> int:
 
 
 def _federation_state(txn: Txn, body: bytes) -> bool | None:
-    request = decode(FederationStateRequest, body)
+    request = read(txn, FederationStateRequest, body)
     txn.op = request.op
     if request.state is None or request.op not in ("upsert", "delete"):
         raise RPCError(f"Invalid FederationState operation '{request.op}'")
@@ -229,7 +242,7 @@ def _federation_state(txn: Txn, body: bytes) -> bool | None:
 
 
 def _system_metadata(txn: Txn, body: bytes) -> bool | None:
-    request = decode(SystemMetadataRequest, body)
+    request = read(txn, SystemMetadataRequest, body)
     txn.op = request.op
     if request.op == system.NODE_INDEXES:
         txn.set_index(system.NODE_INDEXES)
@@ -244,7 +257,7 @@ def _system_metadata(txn: Txn, body: bytes) -> bool | None:
 
 
 def _manual_virtual_ips(txn: Txn, body: bytes) -> bool:
-    return virtual_ip.set_manual(txn, decode(ServiceVirtualIP, body))
+    return virtual_ip.set_manual(txn, read(txn, ServiceVirtualIP, body))
 
 
 HANDLERS: dict[int, Handler] = {
@@ -267,10 +280,19 @@ HANDLERS: dict[int, Handler] = {
 } | {kind: _acl(kind) for kind in sorted(ACL_COMMANDS)}
 
 
+def _not_implemented(kind: int) -> Handler:
+    def handler(txn: Txn, body: bytes) -> None:
+        raise NotApplied(f"commands of {type_name(kind)}")
+
+    return handler
+
+
 def find(kind: int) -> Handler | None:
     """The function for a type byte; None if the command is to be passed over. Raises UnknownCommand."""
     handler = HANDLERS.get(kind & ~IGNORE_UNKNOWN)
-    if handler is None and kind & ~IGNORE_UNKNOWN not in NO_OPERATION and not kind & IGNORE_UNKNOWN:
+    if handler is None and not kind & IGNORE_UNKNOWN:
+        if kind in NO_OPERATION:
+            return _not_implemented(kind)
         raise UnknownCommand(f"unknown command type {kind} in the log: written by a newer version?")
     return handler
 
@@ -287,6 +309,9 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     """Apply one command in `txn` and end it; returns the result or, as a value, the error."""
     try:
         result = handler(txn, body)
+    except NotApplied as error:  # raised before anything is written
+        losses.note(txn, str(error))
+        result = error
     except (RPCError, DecodeError) as error:
         txn.abort()
         return error

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.fsm.unknown import read
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.acl import TokenRules
 from pyconsul_agent.state.store import Txn, raw
@@ -25,14 +26,13 @@ from pyconsul_agent.structs.acl_commands import (
 )
 from pyconsul_agent.structs.acl_requests import ACLRequest
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.msgpack import decode
 
 LEGACY = TokenRules(legacy=True)
 
 
 def _legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
     """The API of before 1.4, of which 1.10 still writes sets and deletions."""
-    request = decode(ACLRequest, body)
+    request = read(txn, ACLRequest, body)
     match request.op:
         case "set" | "force-set":
             acl.put_token(txn, acl.token_of(request.acl), LEGACY)
@@ -49,12 +49,12 @@ def _legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
 
 
 def _bootstrap(txn: Txn, body: bytes) -> None:
-    request = decode(ACLTokenBootstrapRequest, body)
+    request = read(txn, ACLTokenBootstrapRequest, body)
     acl.bootstrap(txn, request.token, request.reset_index)
 
 
 def _token_set(txn: Txn, body: bytes) -> None:
-    request = decode(ACLTokenBatchSetRequest, body)
+    request = read(txn, ACLTokenBatchSetRequest, body)
     rules = TokenRules(
         compare=request.cas,
         allow_missing_links=request.allow_missing_links,
@@ -66,48 +66,48 @@ def _token_set(txn: Txn, body: bytes) -> None:
 
 
 def _token_delete(txn: Txn, body: bytes) -> None:
-    for token_id in decode(ACLTokenBatchDeleteRequest, body).token_ids or ():
+    for token_id in read(txn, ACLTokenBatchDeleteRequest, body).token_ids or ():
         acl.delete_token(txn, token_id)
 
 
 def _policy_set(txn: Txn, body: bytes) -> None:
-    for policy in decode(ACLPolicyBatchSetRequest, body).policies or ():
+    for policy in read(txn, ACLPolicyBatchSetRequest, body).policies or ():
         acl.put_policy(txn, policy)
 
 
 def _policy_delete(txn: Txn, body: bytes) -> None:
-    for policy_id in decode(ACLPolicyBatchDeleteRequest, body).policy_ids or ():
+    for policy_id in read(txn, ACLPolicyBatchDeleteRequest, body).policy_ids or ():
         acl.delete_policy(txn, policy_id)
 
 
 def _role_set(txn: Txn, body: bytes) -> None:
-    request = decode(ACLRoleBatchSetRequest, body)
+    request = read(txn, ACLRoleBatchSetRequest, body)
     for role in request.roles or ():
         acl.put_role(txn, role, allow_missing_links=request.allow_missing_links)
 
 
 def _role_delete(txn: Txn, body: bytes) -> None:
-    for role_id in decode(ACLRoleBatchDeleteRequest, body).role_ids or ():
+    for role_id in read(txn, ACLRoleBatchDeleteRequest, body).role_ids or ():
         acl.delete_role(txn, role_id)
 
 
 def _binding_rule_set(txn: Txn, body: bytes) -> None:
-    for rule in decode(ACLBindingRuleBatchSetRequest, body).binding_rules or ():
+    for rule in read(txn, ACLBindingRuleBatchSetRequest, body).binding_rules or ():
         acl.put_binding_rule(txn, rule)
 
 
 def _binding_rule_delete(txn: Txn, body: bytes) -> None:
-    for rule_id in decode(ACLBindingRuleBatchDeleteRequest, body).binding_rule_ids or ():
+    for rule_id in read(txn, ACLBindingRuleBatchDeleteRequest, body).binding_rule_ids or ():
         acl.delete_binding_rule(txn, rule_id)
 
 
 def _auth_method_set(txn: Txn, body: bytes) -> None:
-    for method in decode(ACLAuthMethodBatchSetRequest, body).auth_methods or ():
+    for method in read(txn, ACLAuthMethodBatchSetRequest, body).auth_methods or ():
         acl.put_auth_method(txn, method)
 
 
 def _auth_method_delete(txn: Txn, body: bytes) -> None:
-    for name in decode(ACLAuthMethodBatchDeleteRequest, body).auth_method_names or ():
+    for name in read(txn, ACLAuthMethodBatchDeleteRequest, body).auth_method_names or ():
         acl.delete_auth_method(txn, name)
 
 

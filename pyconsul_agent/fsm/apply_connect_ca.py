@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.fsm.unknown import read
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARequest
-from pyconsul_agent.wire.msgpack import decode
 
 
 def apply(txn: Txn, body: bytes) -> Any:
     """The result of one command: a bool, a serial number, or nothing. Raises RPCError."""
-    request = decode(CARequest, body)
+    request = read(txn, CARequest, body)
     txn.op = request.op
     config = request.config or CAConfiguration()
     state = request.provider_state or CAConsulProviderState()

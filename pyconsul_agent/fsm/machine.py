@@ -15,6 +15,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.fsm.chunking import Assembler, decode_chunk_info
+from pyconsul_agent.state import losses
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
@@ -68,6 +69,7 @@ class StateMachine:
         self._rolled = (0, b"")
         """Index and value of the digest."""
         self._warned: set[int] = set()
+        self._findings: list[str] = []
 
     def apply(self, entry: LogEntry) -> object:
         """Apply one committed entry and return the command's result; refusals are exception values.
@@ -107,7 +109,15 @@ class StateMachine:
             self._measure(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - began)
         if isinstance(result, commands.Defect):  # who proposed it hears of it; whoever follows must, too
             self._warn(f"entry {index}, type {kind}: {result}")
+        if txn.met_unknown:
+            self._warn_of_findings()
         return result
+
+    def _warn_of_findings(self) -> None:
+        told, self._findings = self._findings, losses.findings(self.store)
+        for finding in self._findings:
+            if finding not in told:
+                self._warn(f"the state has data of a later version of Consul, {finding}")
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
         """Freeze the state now; the returned function writes it, on any thread, in pieces of one record."""
@@ -129,6 +139,7 @@ class StateMachine:
             self.store.restore(fresh)
             self._chunks = chunks
             self._base, self._rolled = new_base, (0, b"")
+            self._warn_of_findings()
 
         return switch
 

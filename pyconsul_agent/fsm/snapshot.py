@@ -7,6 +7,7 @@ follows from the others, and is worked out when all have been read.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -15,7 +16,8 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
-from pyconsul_agent.state import config_entry, gateway, node_index, virtual_ip
+from pyconsul_agent.fsm.unknown import IMPORTED, ForeignEntry, type_name
+from pyconsul_agent.state import config_entry, gateway, losses, node_index, virtual_ip
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
     SINGLETON,
@@ -32,7 +34,7 @@ from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceName
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.config_kinds import ConfigEntry
+from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
@@ -46,7 +48,9 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry
 from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, PeeredServiceName, ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import build, encode, pack
+from pyconsul_agent.wire.unknown_fields import unknown_fields
 
+T = TypeVar("T")
 RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
 RECORD_BYTES_MAX = 256 * 1024 * 1024
@@ -100,6 +104,7 @@ def _records(image: Image, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]
     yield from _opaque(image, OPAQUE_FIRST)
     for request in _registrations(image):
         yield CommandType.REGISTER, encode(request)
+    yield from _opaque(image, (CommandType.REGISTER,))
     for row in _sorted(image, "coordinates"):
         yield CommandType.COORDINATES, encode([row])
     for row in _sorted(image, "sessions"):
@@ -118,8 +123,10 @@ def _records(image: Image, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]
     for kind, table in CONNECT_TABLES:
         for row in _sorted(image, table):
             yield kind, encode(row)
-    for row in _sorted(image, "config-entries"):
-        yield CommandType.CONFIG_ENTRY, encode(ConfigEntryRequest(entry=row))
+    for key in image.order["config-entries"]:
+        if key not in image.rows["opaque"]:
+            yield CommandType.CONFIG_ENTRY, encode(ConfigEntryRequest(entry=image.rows["config-entries"][key]))
+    yield from _opaque(image, (CommandType.CONFIG_ENTRY,))
     for row in _sorted(image, "federation-states"):
         yield CommandType.FEDERATION_STATE, encode(FederationStateRequest(op="upsert", state=row))
     for row in _sorted(image, "system-metadata"):
@@ -233,7 +240,8 @@ class _Loader:
         self.tables = self.store.tables
         self.assembler = Assembler()
         self.last_index = last_index
-        self._opaque_count = 0
+        self._kept: Counter[int] = Counter()
+        self._lost: set[str] = set()
         self._entries: list[ConfigEntry] = []
 
     def take(self, kind: int, value: Any) -> None:
@@ -244,19 +252,26 @@ class _Loader:
         elif kind in RARE:
             from pyconsul_agent.fsm import snapshot_rows
 
-            snapshot_rows.take(self.tables, kind, value)
+            snapshot_rows.take(self.tables, kind, value, self._build)
         elif kind in OPAQUE:
-            self._opaque_count += 1
-            self.tables.opaque.put(b"%010d" % self._opaque_count, OpaqueRecord(kind, pack(value)))
+            self._keep(kind, value, f"records of {type_name(kind)}")
         else:
             raise DecodeError(f"Unrecognized msg type: {kind}")
+
+    def _keep(self, kind: int, value: Any, what: str) -> None:
+        self._kept[kind] += 1
+        self.tables.opaque.put(b"%d %010d" % (kind, self._kept[kind]), OpaqueRecord(kind, pack(value), what))
+
+    def _build(self, form: type[T], value: Any) -> T:
+        self._lost.update(unknown_fields(form, value))
+        return build(form, value)
 
     def _key(self, value: Any) -> None:
         entry = build(DirEntry, value)
         self.tables.kvs.put(entry.key, entry)
 
     def _session(self, value: Any) -> None:
-        session = build(Session, value)
+        session = self._build(Session, value)
         self.tables.sessions.put(row_id(session.id), session)
 
     def _tombstone(self, value: Any) -> None:
@@ -268,11 +283,11 @@ class _Loader:
             self.tables.coordinates.put(join(fold(row.node), fold(row.segment)), row)
 
     def _prepared_query(self, value: Any) -> None:
-        query = build(PreparedQuery, value)
+        query = self._build(PreparedQuery, value)
         self.tables.prepared_queries.put(row_id(query.id), query)
 
     def _autopilot(self, value: Any) -> None:
-        self.tables.autopilot.put(SINGLETON, build(AutopilotConfig, value))
+        self.tables.autopilot.put(SINGLETON, self._build(AutopilotConfig, value))
 
     def _index(self, value: Any) -> None:
         index = build(IndexEntry, value)
@@ -297,7 +312,7 @@ class _Loader:
         self.assembler.restore(value)
 
     def _federation_state(self, value: Any) -> None:
-        state = build(FederationStateRequest, value).state or FederationState()
+        state = self._build(FederationStateRequest, value).state or FederationState()
         self.tables.federation_states.put(fold(state.datacenter), state)
 
     def _system_metadata(self, value: Any) -> None:
@@ -305,19 +320,24 @@ class _Loader:
         self.tables.system_metadata.put(fold(pair.key), pair)
 
     def _intention(self, value: Any) -> None:
-        row = build(Intention, value)
+        row = self._build(Intention, value)
         self.tables.intentions.put(row_id(row.id), row)
 
     def _config_entry(self, value: Any) -> None:
-        entry = build(ConfigEntryRequest, value).entry
-        if entry is not None:
+        written = ForeignEntry(value)
+        if written.kind and not written.is_understood:
+            self.tables.opaque.put(written.key, written.record({}))
+        if written.kind in KINDS and (entry := written.known_part().entry):
             self._entries.append(entry)
 
     def _set_index(self, name: str, value: int) -> None:
         self.tables.index.put(name.encode("utf-8", "surrogateescape"), value)
 
     def _registration(self, value: Any) -> None:
-        request = build(RegisterRequest, value)
+        if type(value) is dict and value.get(b"PeerName"):
+            self._keep(CommandType.REGISTER, value, IMPORTED)
+            return
+        request = self._build(RegisterRequest, value)
         name = request.node
         if (request.service is None and request.check is None) or self.tables.nodes.get(fold(name)) is None:
             self.tables.nodes.put(fold(name), self._node(request))
@@ -351,6 +371,9 @@ class _Loader:
         """What can be done only when every record is there."""
         self._respell()
         self._derive()
+        with self.store.begin(self.last_index) as txn:
+            for name in sorted(self._lost):
+                losses.note(txn, f"field {name}")
 
     def _derive(self) -> None:
         """Gateways' services and the links between services, as if all had been written in this order.

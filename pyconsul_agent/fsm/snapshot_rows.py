@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -11,11 +12,10 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.acl import ACL, ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARoot
-from pyconsul_agent.wire.msgpack import build
 
 
-def take(tables: Tables, kind: int, value: Any) -> None:
-    """Add one record of a type of `snapshot.RARE`. Raises DecodeError."""
+def take(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any], Any]) -> None:
+    """Add one record of a type of `snapshot.RARE`, which `build` makes a struct of. Raises DecodeError."""
     match kind:
         case CommandType.ACL:
             _token(tables, acl.token_of(build(ACL, value)))

@@ -10,9 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.version import REFERENCE, VERSION
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
+OURS = "pyconsul"
+"""A tag of our servers that present a later version; its value is our own version."""
 UNIQUE_ID_BUILD = (0, 8, 5)
 """From this build on two members of one joining list may not share an id."""
 
@@ -46,6 +49,7 @@ class ServerTags(AgentTags):
     read_replica: bool = False
     use_tls: bool = False
     wan_join_port: int = 0
+    presents_later: bool = False
 
 
 def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
@@ -64,6 +68,8 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
         tags["expect"] = str(options.expect)
     if options.read_replica:
         tags |= {"nonvoter": "1", "read_replica": "1"}
+    if options.presents_later:
+        tags[OURS] = VERSION
     if options.use_tls:
         tags["use_tls"] = "1"
     if options.wan_join_port > 0 and not wan:
@@ -109,6 +115,8 @@ class ServerInfo:
     bootstrap: bool = False
     expect: int = 0
     build: tuple[int, int, int] = (0, 0, 0)
+    is_ours: bool = False
+    """Whether it runs this agent: it says so, or has our default `build` tag, which lacks a revision."""
     protocol: int = 0
     raft_version: int = 0
     acls: str = ""
@@ -156,6 +164,7 @@ def parse_server(member: Member) -> ServerInfo | None:
         bootstrap="bootstrap" in tags,
         expect=optional["expect"],
         build=build,
+        is_ours=OURS in tags or tags["build"] == REFERENCE.build,
         protocol=protocol,
         raft_version=optional["raft_vsn"],
         acls=tags.get("acls", ""),

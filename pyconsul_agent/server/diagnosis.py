@@ -15,6 +15,7 @@ from pyconsul_agent.raft.types import Refusal
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_by_id
+from pyconsul_agent.server.divergence import divergence
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 
@@ -38,6 +39,7 @@ class Facts:
     dial_errors: Mapping[str, str] = field(default_factory=dict)
     remembered: Mapping[str, str] = field(default_factory=dict)
     """Names of servers met before, by raft ID: gossip may know nothing yet of those that are waited for."""
+    divergence: tuple[str, ...] = ()
 
 
 def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Facts:
@@ -55,6 +57,7 @@ def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Facts:
         refusals=raft.refusals,
         dial_errors=raft.dial_errors,
         remembered=remembered,
+        divergence=divergence(core.datacenters.servers_in(config.datacenter), core.store, config.presented),
     )
 
 
@@ -74,6 +77,7 @@ def diagnose(facts: Facts, leaderless_s: float) -> Diagnosis:
         bootstrapped=bool(configured),
         quorum=len(voters) // 2 + 1 if voters else 0,
         servers=tuple(rows),
+        divergence=facts.divergence,
     )
 
 

@@ -20,6 +20,7 @@ from pyconsul_agent.env.base import Address
 from pyconsul_agent.errors import DecodeError, NoLeader, NotLeader, RaftError, RPCError
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
+from pyconsul_agent.server.later_requests import refuse_unknown
 from pyconsul_agent.server.seams import Endpoint, Guarding
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method, Where
@@ -116,6 +117,7 @@ class Dispatcher:
         endpoint = self._endpoint(method_name)
         try:
             request = msgpack.decode(endpoint.method.request, body)
+            refuse_unknown(endpoint.method, body)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from error
         outcome = await self._answer(endpoint, request, body)

@@ -9,12 +9,14 @@ from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, LanRules, ServerTags, server_tags, wan_name, wan_rules
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.telemetry.net_meters import GossipMeter
+from pyconsul_agent.version import REFERENCE
 
 
 def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:
     """(LAN, WAN); no WAN where its port is off."""
     tags = ServerTags(
-        datacenter=config.datacenter, node_id=config.node_id, build=config.build, port=config.rpc_port,
+        datacenter=config.datacenter, node_id=config.node_id, build=config.build,
+        presents_later=config.presented != REFERENCE, port=config.rpc_port,
         bootstrap=config.bootstrap, expect=config.expect, wan_join_port=config.wan_port, use_tls=config.has_ca,
         acls=ACLS_OFF if config.acl is None else ACLS_ON,
     )  # fmt: skip

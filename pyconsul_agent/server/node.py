@@ -33,6 +33,7 @@ from pyconsul_agent.server.delegate import ServerDelegate
 from pyconsul_agent.server.departure import Departure
 from pyconsul_agent.server.diagnosis import LeaderWatch, facts_of
 from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.server.divergence import risks
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
 from pyconsul_agent.server.leader.loop import LeaderLoop
@@ -256,6 +257,8 @@ class ServerNode(ServerDelegate):
 
     def _server_moved(self, info: ServerInfo) -> None:
         """Gossip knows a (new) address of a server: old sessions to it are dropped, and raft need not wait."""
+        for risk in risks(info, self._core.store, self._config.presented):
+            self._log.warn("the states of servers may diverge", reason=risk)
         self._core.raft.reachable(info.id)
         self._core.pool.forget_other_addresses(ServerAddress(info.name, info.address, info.port, info.datacenter))
 

@@ -92,6 +92,7 @@ def put(txn: Txn, entry: ConfigEntry) -> None:
     entry = replace(entry, create_index=created, modify_index=txn.index)
     _validate_graph(txn.tables, kind_of(entry), name_of(entry), entry)
     virtual_ip.entry_written(txn, entry, existing)
+    txn.delete(txn.tables.opaque, entry_key(kind_of(entry), name_of(entry)))
     insert(txn, entry)
 
 
@@ -137,6 +138,7 @@ def delete(txn: Txn, kind: str, name: str) -> None:
         gateway.unlink_gateway(txn, name, kind)
     _validate_graph(txn.tables, kind, name, None)
     txn.delete(txn.tables.config_entries, row_key)
+    txn.delete(txn.tables.opaque, row_key)
     txn.set_index(CONFIG_ENTRIES)
     if kind in virtual_ip.ENTRY_KINDS and WILDCARD not in name:
         virtual_ip.release(txn, name)

@@ -67,6 +67,8 @@ class OpaqueRecord:
 
     kind: int
     body: bytes
+    what: str
+    """For operators."""
 
 
 def uuid_key(text: str) -> bytes:
@@ -365,7 +367,7 @@ class Store:
 class Txn:
     """A write transaction. Ends by `commit` or `abort`; as a context manager it aborts on an exception."""
 
-    __slots__ = ("_delays", "_touched", "_undo", "index", "now", "of", "op", "store", "tables")
+    __slots__ = ("_delays", "_touched", "_undo", "index", "met_unknown", "now", "of", "op", "store", "tables")
 
     def __init__(self, store: Store, index: int, now: float) -> None:
         self.store = store
@@ -374,6 +376,8 @@ class Txn:
         self.now = now
         self.op = self.of = ""
         """What the command says that it does, and to which kind of things: for metrics only."""
+        self.met_unknown = False
+        """Whether the command held something that only a later version understands."""
         self._undo: list[tuple[Table[Any], bytes, Any]] = []
         self._touched: set[Touch] = set()
         self._delays: list[tuple[bytes, float]] = []

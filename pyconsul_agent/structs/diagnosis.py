@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import later, struct, wire
 
 
 @struct
@@ -37,3 +37,5 @@ class Diagnosis:
     bootstrapped: bool = wire("Bootstrapped", default=False)
     quorum: int = wire("Quorum", default=0)
     servers: tuple[DiagnosedServer, ...] = wire("Servers", default=())
+    divergence: tuple[str, ...] = later("Divergence", default=())
+    """Why servers hold different states, or may come to; left out when there is no reason."""

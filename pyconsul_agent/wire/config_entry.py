@@ -104,6 +104,20 @@ def _request(data: Any) -> ConfigEntryRequest:
     return replace(request, entry=entry)
 
 
+def open_request(data: Any) -> tuple[str, str, dict[bytes, Any]]:
+    """Kind, operation and unpacked entry of a `ConfigEntryRequest`, whatever the kind. Raises DecodeError."""
+    values = _values(data)
+    kind = build(str, _next(values))
+    fields = _map(values)
+    entry = fields.get(b"Entry") or {}
+    return kind, build(str, fields.get(b"Op")), _map(_values(entry) if type(entry) is bytes else iter([entry]))
+
+
+def close_request(kind: str, op: str, entry: dict[bytes, Any]) -> bytes:
+    """The reverse of `open_request`."""
+    return pack(kind) + pack({"Entry": pack(entry) if KINDS.get(kind) is ProxyConfigEntry else entry, "Op": op})
+
+
 def _plain_response(value: ConfigEntryResponse) -> bytes:
     fields = plain_fields(value)
     del fields["Entry"]

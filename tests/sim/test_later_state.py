@@ -3,6 +3,7 @@
 import asyncio
 from ipaddress import ip_address
 
+from pyconsul_agent.version import PRESENTABLE
 from tests.sim.single import register, send, with_agents
 from tests.sim.test_dns import DNS_PORT, ask
 from tests.sim.test_versions import EACH_VERSION
@@ -25,6 +26,7 @@ def test_a_sidecar_gets_a_virtual_ip_that_its_agent_leaves_alone_and_every_serve
         await asyncio.sleep(15)
         assert await virtual(run, "web") == ["240.0.0.1"]
         assert earlier.server.machine.state_digest() == run.nodes["server1"].server.machine.state_digest()
+        assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
         rows = earlier.server.machine.store.tables.services.scan(b"client1")
         local = run.nodes["client1"].agent.state
         local.compare(None, [row.service for row in rows], [])
@@ -75,3 +77,17 @@ def test_in_later_versions_the_index_of_a_node_moves_only_with_the_node(version,
         assert not len(run.nodes["server1"].server.machine.store.tables.system_metadata), "Consul 1.8 has none"
 
     with_agents(scenario, version)
+
+
+def test_diagnosis_names_a_later_consul_before_it_has_written_anything(monkeypatch):
+    async def scenario(run):
+        assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
+        monkeypatch.setattr("pyconsul_agent.server.gossip_pools.REFERENCE", PRESENTABLE["1.16.4"])  # hides our tag
+        run.cluster.add("theirs", "10.0.0.31", server=True, retry_join=["10.0.0.11"], present_version="1.16.4").start()
+        await asyncio.sleep(5)
+        [line] = (await run.json("server1", "/v1/status/diagnosis"))["Divergence"]
+        assert line.startswith("server theirs is Consul 1.16.4")
+        await run.nodes["server1"].raft.apply(35, b"")
+        assert "peering write" in (await run.json("server1", "/v1/status/diagnosis"))["Divergence"][0]
+
+    with_agents(scenario)

@@ -1,0 +1,30 @@
+"""What the log or a snapshot held that this state lacks.
+
+The notes are rows of the index table. So they stay with the state through restarts and through snapshots, which every
+version can read, and they end when a complete state replaces it.
+"""
+
+from __future__ import annotations
+
+from pyconsul_agent.state.store import Store, Txn
+
+PREFIX = "pyconsul-lost."
+NOTES_MAX = 64
+
+
+def note(txn: Txn, what: str) -> None:
+    """Remember the first index at which this was lost."""
+    if not txn.store.index(PREFIX + what) and len(txn.tables.index.keys(PREFIX.encode())) < NOTES_MAX:
+        txn.set_index(PREFIX + what)
+    txn.met_unknown = True
+
+
+def findings(store: Store) -> list[str]:
+    """One line for each kind of thing that was lost, or that is kept without effect."""
+    index = store.tables.index
+    lost = [
+        f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(PREFIX)}"
+        for key in index.keys(PREFIX.encode())
+    ]
+    kept = sorted({row.what for row in store.tables.opaque.rows.values()})[:NOTES_MAX]
+    return lost + [f"kept for snapshots, without effect here: {what}" for what in kept]
