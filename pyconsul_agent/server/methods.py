@@ -91,7 +91,7 @@ def offered(
         PreparedQueries(
             store, raft, blocking, near,
             datacenter=own, draw=env.random, uuid=env.uuid, others=datacenters.others, remote=remote,
-            tokens=access.tokens, log=log,
+            tokens=access.tokens, log=log, presented=config.presented,
         ),
         RaftOperator(raft, raft, core.lan),
         UsageOperator(store, blocking, own, datacenters.others, remote),

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import later, struct, wire
+
+
+@struct
+class QueryFailoverTarget:
+    """Consul's `QueryFailoverTarget`."""
+
+    peer: str = wire("Peer", default="")
+    datacenter: str = wire("Datacenter", default="")
 
 
 @struct
@@ -13,6 +21,7 @@ class QueryDatacenterOptions:
 
     nearest_n: int = wire("NearestN", default=0)
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None)
+    targets: tuple[QueryFailoverTarget, ...] | None = later("Targets", default=None)
 
 
 @struct

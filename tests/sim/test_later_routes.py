@@ -160,3 +160,35 @@ def test_a_server_filters_by_health_for_an_agent_that_asks_it_to():
             await instances(3)
 
     with_agents(scenario)
+
+
+async def query_with(run, **failover):
+    return await send(
+        run, "/v1/query", {"Name": "q", "Service": {"Service": "web", "Failover": failover}}, method="POST"
+    )
+
+
+def test_a_query_fails_over_to_its_targets():
+    async def scenario(run):
+        flags = {"server": True, "bootstrap": True, "datacenter": "dc2", "retry_join_wan": ["10.0.0.11"]}
+        run.cluster.add("far", "10.0.0.31", **flags).start()
+        await asyncio.sleep(15)
+        await register(run, Datacenter="dc2", Service={"Service": "web"})
+        targets = [{"Peer": "", "Datacenter": name} for name in ("nowhere", "dc2")]
+        assert "with NearestN" in (await query_with(run, Targets=targets, NearestN=1))[1]
+        assert "Targets[0].Peer" in (await query_with(run, Targets=[{"Peer": "east"}]))[1]
+        assert "must name a Datacenter" in (await query_with(run, Targets=[{}]))[1]
+        await query_with(run, Targets=targets)
+        assert (await run.json("client1", "/v1/query"))[0]["Service"]["Failover"]["Targets"] == targets
+        found = await run.json("client1", "/v1/query/q/execute")
+        assert (found["Datacenter"], found["Failovers"], len(found["Nodes"])) == ("dc2", 1, 1)
+
+    with_agents(scenario, "1.16.4")
+
+
+def test_targets_name_the_version_that_has_them():
+    async def scenario(run):
+        assert "present_version 1.16.4" in (await query_with(run, Targets=[{"Datacenter": "dc2"}]))[1]
+        assert (await query_with(run, Targets=None))[0] == 200
+
+    with_agents(scenario)

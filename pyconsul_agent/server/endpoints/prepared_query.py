@@ -34,6 +34,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
 )
 from pyconsul_agent.structs.service_rules import meta_problem
+from pyconsul_agent.version import REFERENCE, Presented, first_with
 from pyconsul_agent.wire.gotypes import parse_duration
 
 AGENT = "_agent"
@@ -69,7 +70,18 @@ def _query_problem(query: PreparedQuery) -> str | None:
         return f"Bad NearestN '{query.service.failover.nearest_n}', must be >= 0"
     if problem := meta_problem(query.service.node_meta, allow_reserved=True):
         return problem
-    return _ttl_problem(query.dns.ttl)
+    return _targets_problem(query.service.failover) or _ttl_problem(query.dns.ttl)
+
+
+def _targets_problem(failover: QueryDatacenterOptions) -> str | None:
+    if failover.targets and (failover.nearest_n or failover.datacenters):
+        return "Targets cannot be populated with NearestN or Datacenters"
+    for place, target in enumerate(failover.targets or ()):
+        if target.peer:
+            return f"Targets[{place}].Peer: cluster peering is not supported by this server"
+        if not target.datacenter:
+            return f"Targets[{place}] must name a Datacenter"
+    return None
 
 
 def _ttl_problem(text: str) -> str | None:
@@ -119,7 +131,9 @@ class PreparedQueries:
         remote: Remote,
         tokens: TokenResolver,
         log: Log,
+        presented: Presented = REFERENCE,
     ) -> None:
+        self._presented = presented
         self._tokens = tokens
         self._store = store
         self._proposer = proposer
@@ -163,6 +177,8 @@ class PreparedQueries:
             _allow_write(who, existing)
         if request.op != "delete":
             _allow_write(who, query)
+            if query.service.failover.targets and not self._presented.failover_targets:
+                raise RPCError(f"Failover.Targets needs servers with present_version {first_with('failover_targets')}")
             check_query(query)
         await propose(self._proposer, CommandType.PREPARED_QUERY, replace(request, query=query), prefix=PREFIX)
         return query.id
@@ -311,7 +327,8 @@ def _allow_write(who: ResolvedToken, query: PreparedQuery | None) -> None:
 def candidates(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[str]:
     """The datacenters to try in order: the nearest few, then those named that exist."""
     chosen = list(others[: failover.nearest_n]) if failover.nearest_n > 0 else []
-    named = [name for name in failover.datacenters or () if name in others]
+    targets = [target.datacenter for target in failover.targets or () if not target.peer]
+    named = [name for name in failover.datacenters or targets if name in others]
     return list(dict.fromkeys(chosen + named))
 
 
