@@ -16,7 +16,7 @@ from pyconsul_agent.structs.acl import (
     ACLTokenListStub,
 )
 from pyconsul_agent.structs.acl_rules import ParsedPolicy
-from pyconsul_agent.structs.base import Duration, GoTime, struct, wire
+from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 
 
@@ -386,6 +386,7 @@ class ACLTokenGetRequest(QueryOptions):
 
     token_id: str = wire("TokenID", default="")
     token_id_type: str = wire("TokenIDType", default="")
+    expanded: bool = later("Expanded", default=False)
     datacenter: str = wire("Datacenter", default="")
 
 
@@ -415,6 +416,11 @@ class ACLTokenResponse(QueryMeta):
     token: ACLToken | None = wire("Token", default=None)
     redacted: bool = wire("Redacted", default=False)
     source_datacenter: str = wire("SourceDatacenter", default="")
+    expanded_policies: tuple[ACLPolicy, ...] | None = later("ExpandedPolicies", default=None)
+    expanded_roles: tuple[ACLRole, ...] | None = later("ExpandedRoles", default=None)
+    default_policy: str = later("AgentACLDefaultPolicy", default="")
+    down_policy: str = later("AgentACLDownPolicy", default="")
+    resolved_by_agent: str = later("ResolvedByAgent", default="")
 
 
 @struct

@@ -192,3 +192,29 @@ def test_targets_name_the_version_that_has_them():
         assert (await query_with(run, Targets=None))[0] == 200
 
     with_agents(scenario)
+
+
+WITH_ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
+
+
+def test_an_expanded_token_has_each_policy_once_and_needs_acl_read():
+    async def scenario(run):
+        async def create(kind, **body):
+            return json.loads((await send(run, f"/v1/acl/{kind}?token=root", body))[1])
+
+        policy = await create("policy", Name="p", Rules='acl = "read"')
+        grants = {"Policies": [{"Name": "p"}], "ServiceIdentities": [{"ServiceName": "web"}]}
+        role = await create("role", Name="r", **grants)
+        token = await create("token", Roles=[{"Name": "r"}], **grants)
+        path = f"/v1/acl/token/{token['AccessorID']}?expanded=true&token="
+        assert (await run.ask("client1", "GET", path)).status == 403
+        found = await run.json("client1", path + token["SecretID"])
+        linked, synthetic = found["ExpandedPolicies"]
+        assert (linked, found["ExpandedRoles"], found["SecretID"]) == (policy, [role], "<hidden>")
+        assert 'service "web-sidecar-proxy"' in synthetic["Rules"]
+        assert (found["AgentACLDefaultPolicy"], found["ResolvedByAgent"]) == ("deny", "server1")
+        bare = await create("token")
+        found = await run.json("client1", f"/v1/acl/token/{bare['AccessorID']}?expanded&token=root")
+        assert found["ExpandedPolicies"] is found["ExpandedRoles"] is None
+
+    with_agents(scenario, acl=WITH_ACLS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from pyconsul_agent.acl.policies import Authorizers
 from pyconsul_agent.acl.resolved import ResolvedToken
@@ -20,6 +21,7 @@ from pyconsul_agent.server.acl.web import Web
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import address_of
+from pyconsul_agent.server.endpoints.acl.expanded import expanded
 from pyconsul_agent.server.endpoints.acl.legacy import LegacyACLs
 from pyconsul_agent.server.endpoints.acl.logins import AuthMethods, Logins
 from pyconsul_agent.server.endpoints.acl.policies import Policies
@@ -94,8 +96,9 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
     def families(blocking: Blocking) -> Sequence[Family]:
         reset_file = ResetFile(env.files, env.blocking, config.data_dir, log)
         stored = Tokens(
-            store, raft, blocking, tokens, remote, place, reset_file, uuid=env.uuid, wall_ns=env.clock.wall_ns
-        )
+            store, raft, blocking, tokens, remote, place, reset_file,
+            uuid=env.uuid, wall_ns=env.clock.wall_ns, expand=partial(expanded, store, settings, config.node_name),
+        )  # fmt: skip
         return (
             stored,
             AuthMethods(store, raft, blocking, validators, place, env.uuid),

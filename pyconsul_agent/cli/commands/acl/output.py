@@ -36,7 +36,11 @@ class Layout:
             context.say(self.between.join(self._text(context, row) for row in rows))
 
     def _text(self, context: Context, row: Row) -> str:
-        return self.text(self._plain(row), context.values.get("meta") is True)
+        return self.lines(row, context.values.get("meta") is True)
+
+    def lines(self, row: Row, meta: bool) -> str:
+        """One object as the agent sent it, as text."""
+        return self.text(self._plain(row), meta)
 
     def _plain(self, row: Row) -> Row:
         names = [name.rstrip("?") for name in self.fields.split() if not name.endswith("?") or row.get(name[:-1])]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from textwrap import indent
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl import grants
+from pyconsul_agent.cli.commands.acl import grants, policies, roles
 from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked, time_text
 from pyconsul_agent.cli.commands.acl.shared import (
     DESCRIPTION,
@@ -44,11 +45,23 @@ def _text(token: Row, meta: bool) -> str:
     return labelled(pairs, 18) + grants.text(token) + (f"Rules:\n{token['Rules']}\n" if "Rules" in token else "")
 
 
+def _expanded_text(token: Row, meta: bool) -> str:
+    blocks = [_text(token, meta)]
+    for title, layout, field in (("Role", roles.ONE, "ExpandedRoles"), ("Policy", policies.ONE, "ExpandedPolicies")):
+        blocks += [f"{title}:\n{indent(layout.lines(row, meta).rstrip(), '   ')}\n" for row in token[field] or ()]
+    return "\n".join([*blocks, labelled(picked(token, *_DEFAULTS.split()), 23)])
+
+
+_DEFAULTS = "AgentACLDefaultPolicy AgentACLDownPolicy ResolvedByAgent"
 _FIELDS = (
     f"CreateIndex ModifyIndex AccessorID SecretID Description {grants.FIELDS} "
     "Local AuthMethod? ExpirationTime? CreateTime"
 )
 ONE = Layout(f"{_FIELDS} Hash? Rules?", _text)
+EXPANDED = Layout(
+    f"ExpandedPolicies ExpandedRoles NamespaceDefaultPolicyIDs NamespaceDefaultRoleIDs {_DEFAULTS} {ONE.fields}",
+    _expanded_text,
+)
 LISTED = Layout(f"{_FIELDS} Hash Legacy", _text, between="\n")
 
 
@@ -89,11 +102,26 @@ def _accessor(context: Context, missing: str = "Must specify the -id parameter")
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
+    if context.on("expanded"):
+        _read_expanded(context)
+        return
     if context.on("self"):
         ONE.show(context, ask(context, "Error reading token", "GET", "token/self"))
         return
     accessor = _accessor(context)
     ONE.show(context, ask(context, f"Error reading token {quote(accessor)}", "GET", f"token/{accessor}"))
+
+
+def _read_expanded(context: Context) -> None:
+    if context.on("self"):
+        raise Failure("Cannot use both -expanded and -self: name the token with -accessor-id")
+    accessor = _accessor(context)
+    token = ask(
+        context, f"Error reading token {quote(accessor)}", "GET", f"token/{accessor}", query={"expanded": "true"}
+    )
+    if "ResolvedByAgent" not in token:
+        raise Failure("This agent cannot expand tokens: Consul can since 1.12")
+    EXPANDED.show(context, token)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -148,6 +176,7 @@ CREATE = command(
 READ = command(
     "acl token read [options] -id TOKENID", "Shows a token.", _read, *OUTPUT, *_ID,
     Flag("self", "bool", "Show the token that this command is called with. Needs no permission."),
+    Flag("expanded", "bool", "Also show its roles, the rules of all its policies, and the server's default policy."),
 )  # fmt: skip
 LIST = command("acl token list [options]", "Lists all tokens.", _list, *OUTPUT)
 UPDATE = command(

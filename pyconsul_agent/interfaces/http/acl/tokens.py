@@ -22,6 +22,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLTokenDeleteRequest,
     ACLTokenGetRequest,
     ACLTokenListRequest,
+    ACLTokenResponse,
     ACLTokenSetRequest,
 )
 from pyconsul_agent.structs.methods import Method
@@ -85,7 +86,7 @@ class Tokens:
         return await self._read(request, token_of(request, self._defaults), BY_SECRET)
 
     async def get(self, request: Request) -> Response:
-        """One token by its accessor."""
+        """One token by its accessor; with `expanded` also the rules that count for it."""
         return await self._read(request, _accessor(request), BY_ACCESSOR)
 
     async def _read(self, request: Request, key: str, kind: str) -> Response:
@@ -93,12 +94,13 @@ class Tokens:
             datacenter=datacenter_of(request, self._defaults),
             token_id=key,
             token_id_type=kind,
+            expanded=kind == BY_ACCESSOR and "expanded" in request.query and request.query.get("expanded") != "false",
             **read_fields(request, self._defaults),
         )
         reply = await read(self._caller, methods.TOKEN_READ, asked)
         if reply.token is None:
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
-        return self._json(reply.token, request, meta_headers(reply))
+        return self._json(_expanded(reply) if asked.expanded else reply.token, request, meta_headers(reply))
 
     async def create(self, request: Request) -> Response:
         """Make a token."""
@@ -142,6 +144,21 @@ class Tokens:
 
     def _json(self, shown: object, request: Request, headers: dict[str, str] | None = None) -> Response:
         return json_response(shown, request, headers=headers, pretty=self._defaults.pretty)
+
+
+def _expanded(reply: ACLTokenResponse) -> Ordered:
+    if not reply.resolved_by_agent:
+        raise HTTPError(500, "the server that answered cannot expand tokens: Consul can since 1.12")
+    return Ordered(
+        ExpandedPolicies=reply.expanded_policies,
+        ExpandedRoles=reply.expanded_roles,
+        NamespaceDefaultPolicyIDs=None,
+        NamespaceDefaultRoleIDs=None,
+        AgentACLDefaultPolicy=reply.default_policy,
+        AgentACLDownPolicy=reply.down_policy,
+        ResolvedByAgent=reply.resolved_by_agent,
+        **render(reply.token),
+    )
 
 
 def _is_of_service(token: ACLTokenListStub, name: str) -> bool:

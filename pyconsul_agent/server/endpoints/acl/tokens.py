@@ -62,7 +62,9 @@ class Tokens:
         *,
         uuid: Callable[[], str],
         wall_ns: Callable[[], int],
+        expand: Callable[[WatchSet, ACLTokenResponse], ACLTokenResponse],
     ) -> None:
+        self._expand = expand
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
@@ -98,7 +100,8 @@ class Tokens:
             index, token = find(self._store, watch, request.token_id)
             if token is not None and self._is_over(token):
                 token = None
-            return ACLTokenResponse(index=index, token=token, source_datacenter=self._place.datacenter)
+            reply = ACLTokenResponse(index=index, token=token, source_datacenter=self._place.datacenter)
+            return self._expand(watch, reply) if request.expanded and not by_secret else reply
 
         if not by_secret:
             await self._reader(request.token)

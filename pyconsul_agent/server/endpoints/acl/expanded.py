@@ -1,0 +1,59 @@
+"""`?expanded`: a token with everything that decides what it may do."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import replace
+
+from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.acl.templates import TEMPLATES, node_identity, render, service_identity
+from pyconsul_agent.state import acl_reads
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
+from pyconsul_agent.structs.acl_requests import ACLTokenResponse
+
+
+def expanded(
+    store: Store, settings: ACLSettings, node_name: str, watch: WatchSet, reply: ACLTokenResponse
+) -> ACLTokenResponse:
+    """The reply with the token's roles, all policies that it and they have, and this server's defaults."""
+    if reply.token is None:
+        return reply
+    role_index, roles = acl_reads.roles(store, watch, [link.id for link in reply.token.roles or ()])
+    owners: list[ACLToken | ACLRole] = [reply.token, *roles]
+    linked = dict.fromkeys(link.id for owner in owners for link in owner.policies or ())
+    policy_index, policies = acl_reads.policies(store, watch, linked)
+    synthetic = dict.fromkeys(policy for owner in owners for policy in _synthetic(owner))
+    return replace(
+        reply,
+        index=max(reply.index, role_index, policy_index),
+        expanded_policies=(*policies, *synthetic) or None,
+        expanded_roles=tuple(roles) or None,
+        default_policy=settings.default_policy,
+        down_policy=settings.down_policy,
+        resolved_by_agent=node_name,
+    )
+
+
+def _synthetic(owner: ACLToken | ACLRole) -> Iterator[ACLPolicy]:
+    for service in owner.service_identities or ():
+        name = service.service_name
+        yield _policy(f'service identity "{name}"', service_identity(name), service.datacenters)
+    for node in owner.node_identities or ():
+        yield _policy(f'node identity "{node.node_name}"', node_identity(node.node_name), (node.datacenter,))
+    for each in owner.templated_policies or ():
+        if template := TEMPLATES.get(each.template_name):
+            yield _policy(f'template "{template.name}"', render(template, each.variable), each.datacenters)
+
+
+def _policy(source: str, rules: str, datacenters: tuple[str, ...] | None) -> ACLPolicy:
+    identity = hashlib.blake2b(rules.encode(), digest_size=16).hexdigest()
+    return ACLPolicy(
+        id=identity,
+        name=f"synthetic-policy-{identity}",
+        description=f"synthetic policy for {source}",
+        rules=rules,
+        datacenters=datacenters,
+    )
