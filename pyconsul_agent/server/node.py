@@ -155,7 +155,7 @@ class ServerNode(ServerDelegate):
         config, env, log = core.config, core.env, core.log
         streaming = Streaming(
             core.dialer, env.clock, log.named("grpc"), core.store, core.directory, self.tokens,
-            datacenter=config.datacenter, settled=lambda: core.raft.settled,
+            datacenter=config.datacenter, settled=lambda: core.raft.settled, call=self._service.call,
         )  # fmt: skip
         rpc = RPCServer(
             env.net, env.clock, log.named("rpc"), self._service,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import TokenResolver
@@ -17,6 +18,7 @@ from pyconsul_agent.errors import NoPathToDatacenter, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.feeds import Feeds
 from pyconsul_agent.server.forward import ServerLookup
+from pyconsul_agent.server.seams import Remote
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire import netrpc, subscribe
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Streaming:
-    """What stands behind first byte 8. `settled` as in `dispatch.Dispatcher`."""
+    """What stands behind first byte 8. `settled` as in `dispatch.Dispatcher`; `call` serves operators."""
 
     def __init__(
         self,
@@ -40,7 +42,9 @@ class Streaming:
         *,
         datacenter: str,
         settled: Callable[[], bool] = lambda: True,
+        call: Remote | None = None,
     ) -> None:
+        self._call = call
         self._dialer = dialer
         self._clock = clock
         self._log = log
@@ -56,10 +60,12 @@ class Streaming:
         """A connection after its first byte."""
         if self._server is None:
             from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+            from pyconsul_agent.server.grpc_operator import PATH, transfer_leader
             from pyconsul_agent.server.subscribe import Subscriptions
 
             subscriptions = Subscriptions(self.feeds, self._tokens, self._datacenter, self._elsewhere, self._settled)
-            self._server = GRPCServer(self._clock, self._log, {subscribe.PATH: subscriptions.serve})
+            unary = {PATH: partial(transfer_leader, self._call)} if self._call else {}
+            self._server = GRPCServer(self._clock, self._log, {subscribe.PATH: subscriptions.serve}, unary=unary)
         await self._server.serve(reader, writer, peer)
 
     async def close(self) -> None:

@@ -3,8 +3,10 @@
 import asyncio
 import json
 
+import h2.connection
 import pytest
 
+from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.methods import HEALTH_SERVICE_NODES
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
@@ -218,3 +220,35 @@ def test_an_expanded_token_has_each_policy_once_and_needs_acl_read():
         assert found["ExpandedPolicies"] is found["ExpandedRoles"] is None
 
     with_agents(scenario, acl=WITH_ACLS)
+
+
+def test_a_follower_takes_the_grpc_call_for_a_transfer_with_the_token_of_its_metadata():
+    """The bytes are derived from the message definitions."""
+
+    async def scenario(run):
+        old, wanted = run.cluster.leader, run.follower()
+
+        async def call(token):
+            reader, writer = await open_stream(run.load._env.net, wanted.ip, 8300)
+            client, heard, body = h2.connection.H2Connection(), {}, b""
+            client.initiate_connection()
+            path = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
+            head = {":method": "POST", ":scheme": "http", ":authority": "dc1", ":path": path}
+            client.send_headers(1, [*head.items(), ("content-type", "application/grpc"), ("x-consul-token", token)])
+            client.send_data(1, bytes.fromhex("00 00000026 0a24") + wanted.agent.node_id.encode(), end_stream=True)
+            writer.write(b"\x08" + client.data_to_send())
+            while b"grpc-status" not in heard and (data := await reader.read(4096)):
+                for event in client.receive_data(data):
+                    heard.update(getattr(event, "headers", ()))
+                    body += getattr(event, "data", b"")
+            writer.close()
+            return heard[b"grpc-status"], heard.get(b"grpc-message", body)
+
+        assert await run.load.process.call(lambda: call("anonymous")) == (
+            b"2",
+            b"rpc error making call: Permission denied",
+        )
+        assert await run.load.process.call(lambda: call("root")) == (b"0", bytes.fromhex("00 00000002 0801"))
+        assert await another_leader(run, old) is wanted
+
+    run_example(scenario, acl=WITH_ACLS)

@@ -30,6 +30,8 @@ Receive = Callable[[], Awaitable[bytes | None]]
 """The next request, None after the last. Raises GRPCError and ConnectionLost."""
 DuplexMethod = Callable[[Mapping[str, str], Receive, Send], Awaitable[None]]
 """As a StreamMethod, for a call whose requests keep coming; it begins with the headers."""
+UnaryMethod = Callable[[bytes, str], Awaitable[bytes]]
+"""From a request and the ACL token of its metadata to the one reply; a GRPCError is its status."""
 
 CALLS_MAX = 16_384
 """Of all connections together."""
@@ -50,12 +52,14 @@ class GRPCServer:
         methods: Mapping[str, StreamMethod],
         *,
         duplex: Mapping[str, DuplexMethod] | None = None,
+        unary: Mapping[str, UnaryMethod] | None = None,
         calls_max: int = CALLS_MAX,
     ) -> None:
         self.clock = clock
         self.log = log
         self.methods = methods
         self.duplex = duplex or {}
+        self.unary = unary or {}
         self.calls_max = calls_max
         self.calls = 0
 
@@ -79,7 +83,8 @@ class _Inbox:
 class _Call:
     """A request that is coming in, then one that is being served."""
 
-    def __init__(self, path: str, timer: asyncio.TimerHandle) -> None:
+    def __init__(self, path: str, token: str, timer: asyncio.TimerHandle) -> None:
+        self.token = token
         self.path = path
         self.cutter = MessageCutter(REQUEST_BYTES_MAX)
         self.messages: list[bytes] = []
@@ -136,7 +141,7 @@ class _Connection:
             self._refuse(number, refusal)
             return
         timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self._late, number)
-        call = self._calls[number] = _Call(path, timer)
+        call = self._calls[number] = _Call(path, headers.get("x-consul-token", ""), timer)
         self._server.calls += 1
         if path in self._server.duplex:
             timer.cancel()
@@ -147,7 +152,7 @@ class _Connection:
         call.task = self._tasks.start_task(self._serve(number, call), f"grpc {self._peer} stream {number}")
 
     def _refusal(self, path: str) -> GRPCError | None:
-        paths = (*self._server.methods, *self._server.duplex)
+        paths = (*self._server.methods, *self._server.duplex, *self._server.unary)
         if path in paths:
             if self._server.calls < self._server.calls_max:
                 return None
@@ -244,6 +249,8 @@ class _Connection:
         try:
             if (inbox := call.inbox) is not None:
                 await self._server.duplex[call.path](inbox.headers, lambda: self._receive(number, call, inbox), send)
+            elif unary := self._server.unary.get(call.path):
+                await send(grpc.encode_message(await unary(call.messages.pop(), call.token)))
             else:
                 await self._server.methods[call.path](call.messages.pop(), send)
         except GRPCError as error:
