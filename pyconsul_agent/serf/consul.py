@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.version import REFERENCE, VERSION
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
 OURS = "pyconsul"
-"""A tag of our servers that present a later version; its value is our own version."""
+"""A tag of our servers that present a later version."""
+OUR_DEFAULT_BUILD = "1.10.11:"
 UNIQUE_ID_BUILD = (0, 8, 5)
 """From this build on two members of one joining list may not share an id."""
 
@@ -69,7 +69,7 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
     if options.read_replica:
         tags |= {"nonvoter": "1", "read_replica": "1"}
     if options.presents_later:
-        tags[OURS] = VERSION
+        tags[OURS] = "1"
     if options.use_tls:
         tags["use_tls"] = "1"
     if options.wan_join_port > 0 and not wan:
@@ -164,7 +164,7 @@ def parse_server(member: Member) -> ServerInfo | None:
         bootstrap="bootstrap" in tags,
         expect=optional["expect"],
         build=build,
-        is_ours=OURS in tags or tags["build"] == REFERENCE.build,
+        is_ours=OURS in tags or tags["build"] == OUR_DEFAULT_BUILD,
         protocol=protocol,
         raft_version=optional["raft_vsn"],
         acls=tags.get("acls", ""),

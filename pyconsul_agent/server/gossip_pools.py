@@ -15,10 +15,9 @@ from pyconsul_agent.version import REFERENCE
 def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:
     """(LAN, WAN); no WAN where its port is off."""
     tags = ServerTags(
-        datacenter=config.datacenter, node_id=config.node_id, build=config.build,
-        presents_later=config.presented != REFERENCE, port=config.rpc_port,
+        datacenter=config.datacenter, node_id=config.node_id, build=config.build, port=config.rpc_port,
         bootstrap=config.bootstrap, expect=config.expect, wan_join_port=config.wan_port, use_tls=config.has_ca,
-        acls=ACLS_OFF if config.acl is None else ACLS_ON,
+        acls=ACLS_OFF if config.acl is None else ACLS_ON, presents_later=config.presented != REFERENCE,
     )  # fmt: skip
     serf_dir = f"{config.data_dir}/serf" if config.data_dir else ""
     local_keys, remote_keys = _keyring_file(config, env, log, "local"), _keyring_file(config, env, log, "remote")

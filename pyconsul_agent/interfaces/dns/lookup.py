@@ -294,9 +294,10 @@ class Lookups:
             datacenter=plan.datacenter, service_name=plan.service, token=config.token, allow_stale=config.allow_stale
         )
         try:
-            packed = resolve.packed_address(await self._caller.call(CATALOG_VIRTUAL_IP, request))
+            address = await self._caller.call(CATALOG_VIRTUAL_IP, request)
         except RPCError as error:
             raise self._failed(CATALOG_VIRTUAL_IP.name, error) from error
+        packed = resolve.packed_address(address)
         records = resolve.address_records(query.name or ".", packed, query.type, config.node_ttl_s) if packed else []
         outcome = Outcome(NOERROR, Built(records, []))
         if not records:

@@ -23,8 +23,8 @@ from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import health, system
-from pyconsul_agent.state.registration import kind_index, same_check, same_node, same_service
-from pyconsul_agent.state.store import INDEX_TABLE, Store
+from pyconsul_agent.state.registration import same_check, same_node, same_service
+from pyconsul_agent.state.store import INDEX_TABLE, Store, kind_index
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import instant
