@@ -12,15 +12,18 @@ from pyconsul_agent.wire.msgpack import unpack
 from pyconsul_agent.wire.unknown_fields import unknown_fields
 
 NAMED_MAX = 8
-OF_PEERS = (".PeerName", ".Peer", ".SamenessGroup")
-_MAY_NAME_A_PEER = re.compile(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]").search
-"""One of these keys before a text that is not empty: spares all other reads a second decoding."""
+SELECTORS = (".PeerName", ".Peer", ".SamenessGroup", ".UpstreamServiceNames")
+"""Fields of reads that say what is asked about. Other unknown ones only tune the answer."""
+_MAY_SELECT = re.compile(
+    rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]|UpstreamServiceNames[\x91-\x9f\xdc]"
+).search
+"""One of these keys before a value that is not empty: spares all other reads a second decoding."""
 
 
 def refuse_unknown(method: Method[Any, Any], body: bytes) -> None:
-    """Raises RPCError for a write that sets an unknown field, and for a read of a cluster peer; or DecodeError."""
-    if method is methods.KVS_APPLY or not (method.write or _MAY_NAME_A_PEER(body)):
+    """Raises RPCError for a write that sets an unknown field, and for a read with one of SELECTORS; or DecodeError."""
+    if method is methods.KVS_APPLY or not (method.write or _MAY_SELECT(body)):
         return  # writes of keys are frequent, and have the same fields in every version
-    names = [name for name in unknown_fields(method.request, unpack(body)) if method.write or name.endswith(OF_PEERS)]
+    names = [name for name in unknown_fields(method.request, unpack(body)) if method.write or name.endswith(SELECTORS)]
     if names:
         raise RPCError(f"{method.name}: this server does not support {', '.join(names[:NAMED_MAX])}")
