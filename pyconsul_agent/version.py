@@ -56,7 +56,7 @@ class Presented:
     """The services of a node have an index of their own, which leaders switch on once every server has it."""
     peer_parameter: bool = _since(1, 13)
     """`?peer=` asks for the instances of a cluster peer, of which there are none."""
-    dns_later_names: bool = _since(1, 14)
+    dns_later_names: bool = _since(1, 15)
     """`_<query>._tcp.query`, `<service>.virtual` and `<datacenter>.dc` are understood."""
     filters_service_names: bool = _since(1, 14)
     """Servers apply `filter` to `/v1/catalog/services`."""
@@ -70,7 +70,7 @@ class Presented:
     """The token of `acl.tokens.initial_management` is described by that name instead of `Master Token`."""
     missing_policy_404: bool = _since(1, 15)
     """Reading an ACL policy that does not exist is answered with 404 instead of 403."""
-    read_only_policy: bool = _since(1, 16)
+    read_only_policy: bool = _since(1, 16, 1)
     """Leaders create the ACL policy `builtin/global-read-only`, and the name of a policy may have one slash."""
 
     long_transactions: bool = _since(1, 14)
@@ -79,7 +79,7 @@ class Presented:
     """`/v1/operator/usage` exists."""
     long_parameter_names: bool = _since(1, 16)
     """`?datacenter=` means `?dc=`."""
-    watch_filter: bool = _since(1, 16)
+    watch_filter: bool = _since(1, 16, 1)
     """The command `watch` takes `-filter` when it asks this agent."""
     locality: bool = _since(1, 16)
     """Nodes and services have a `Locality`."""
