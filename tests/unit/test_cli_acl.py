@@ -202,3 +202,12 @@ def test_the_snapshot_agent_does_not_bring_a_deleted_token_back(agent):
 
 def test_a_watch_needs_only_the_right_to_read_what_it_watches(agent):
     assert run("watch -type key -key w", secret_with("watcher", 'key "w" { policy = "read" }')) == (0, "null\n", "")
+
+
+def test_an_expanded_token_shows_the_rules_behind_its_role(agent):
+    acl("policy create -name behind -rules -", 'operator = "read"')
+    acl("role create -name front -policy-name behind")
+    line = f"token read -expanded -id {acl('token create -role-name front')['AccessorID']}"
+    assert [policy["Name"] for policy in acl(line)["ExpandedPolicies"]] == ["behind"]
+    assert '   Rules:\n   operator = "read"\n\nAgentACLDefaultPolicy: deny\n' in run(f"acl {line} -meta")[1]
+    assert "both -expanded and -self" in run("acl token read -self -expanded")[2]
