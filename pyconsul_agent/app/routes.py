@@ -17,6 +17,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.interfaces.http.acl_off import ACLsOff
 from pyconsul_agent.interfaces.http.agent import AgentEndpoints
 from pyconsul_agent.interfaces.http.agent_services import AgentServices
+from pyconsul_agent.interfaces.http.authorize import Authorization
 from pyconsul_agent.interfaces.http.catalog import Catalog
 from pyconsul_agent.interfaces.http.config import ConfigEntries
 from pyconsul_agent.interfaces.http.connect import Connect
@@ -81,6 +82,7 @@ def routes(
         Snapshot(delegate, defaults),
         ConfigEntries(delegate, defaults),
         CAEndpoints(delegate, defaults, cache, leaves),
+        Authorization(defaults, cache),
         Connect(delegate, defaults),
         Intentions(delegate, defaults),
         *_acls(options, delegate, defaults, token_file),

@@ -1,4 +1,4 @@
-"""`/v1/agent/connect/authorize`, `/v1/discovery-chain/` and federation states.
+"""`/v1/discovery-chain/` and federation states.
 
 Servers answer that Connect is disabled unless it is enabled there.
 """
@@ -7,12 +7,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
-from urllib.parse import urlsplit
 
-from pyconsul_agent.acl.access import VALID
-from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.agent_rights import require
 from pyconsul_agent.interfaces.http.catalog import read
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
@@ -26,14 +22,11 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Re
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.discovery_chain import DiscoveryChainRequest
 from pyconsul_agent.structs.federation import FederationStateQuery
-from pyconsul_agent.structs.intention import Intention
-from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
 from pyconsul_agent.structs.methods import (
     DISCOVERY_CHAIN_GET,
     FEDERATION_STATE_GET,
     FEDERATION_STATE_LIST,
     FEDERATION_STATE_LIST_MESH_GATEWAYS,
-    INTENTION_MATCH,
 )
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import mapstructure
@@ -56,9 +49,7 @@ class Connect:
 
     def routes(self) -> list[Route]:
         chain = (("GET", self.chain), ("POST", self.chain))
-        target = VALID.judged("service:write on the target")
         return [
-            Route("/v1/agent/connect/authorize", (("POST", self.authorize),), target),
             Route(CHAIN, chain, SERVICE_READ, blocking=True),
             Route("/v1/internal/federation-states", (("GET", self.federation_states),), OPERATOR_READ, blocking=True),
             Route(
@@ -76,35 +67,6 @@ class Connect:
     def _asked(self, request: Request) -> DCSpecificRequest:
         fields = read_fields(request, self._defaults)
         return DCSpecificRequest(datacenter=datacenter_of(request, self._defaults), **fields)
-
-    async def authorize(self, request: Request) -> Response:
-        """Whether the holder of an identity may connect to a service of this agent."""
-        try:
-            body = parse(request.body)
-        except ValueError as error:
-            raise bad_request(f"Request decode failed: {error}") from None
-        fields = {name.lower(): item for name, item in body.items()} if isinstance(body, dict) else {}
-        target, identity = str(fields.get("target") or ""), str(fields.get("clientcerturi") or "")
-        if not target:
-            raise bad_request("Target service must be specified")
-        require(request.rights.service_write(target))
-        _, service = _identity(identity)  # the trust domain is left to the TLS handshake
-        match = IntentionQueryMatch(
-            type="destination", entries=(IntentionMatchEntry(namespace="default", name=target),)
-        )
-        base = self._asked(request)
-        asked = IntentionQueryRequest(datacenter=base.datacenter, token=base.token, match=match)
-        reply = await self._caller.call(INTENTION_MATCH, asked)
-        for row in (reply.matches or ((),))[0] or ():
-            if row.source_name in ("*", service):
-                allowed = row.action == "allow" and not row.permissions
-                return self._answer(request, _authorization(allowed, f"Matched intention: {_words(row)}"))
-        if policy := self._defaults.intention_policy:
-            return self._answer(request, _authorization(policy == "allow", "Default intention policy"))
-        if request.who is not UNRESTRICTED:
-            by_default = _authorization(request.rights.default_allow, "Default behavior configured by ACLs")
-            return self._answer(request, by_default)
-        return self._answer(request, _authorization(True, "ACLs disabled, access is allowed by default"))
 
     # --- chains ---------------------------------------------------------------------------------------------------
 
@@ -172,24 +134,3 @@ def _with_overrides(asked: DiscoveryChainRequest, body: bytes) -> DiscoveryChain
         override_connect_timeout=given.override_connect_timeout,
         override_mesh_gateway=given.override_mesh_gateway,
     )
-
-
-def _identity(uri: str) -> tuple[str, str]:
-    """(trust domain, service) of a SPIFFE identity. Raises HTTPError."""
-    try:
-        parts = urlsplit(uri)
-    except ValueError:
-        raise bad_request("ClientCertURI not a valid Connect identifier") from None
-    path = parts.path.split("/")
-    if parts.scheme != "spiffe" or len(path) != 7 or path[1] != "ns" or path[3] != "dc" or path[5] != "svc":
-        raise bad_request("ClientCertURI not a valid Service identifier")
-    return parts.netloc.lower(), path[6]
-
-
-def _authorization(allowed: bool, reason: str) -> Ordered:
-    return Ordered(Authorized=allowed, Reason=reason)
-
-
-def _words(row: Intention) -> str:
-    identity = f"ID: {row.id}, " if row.id else ""
-    return f"{row.source_name} => {row.destination_name} ({identity}Precedence: {row.precedence})"

@@ -1,0 +1,94 @@
+"""`/v1/agent/connect/authorize`: decides on a connection by the intentions in the agent's cache."""
+
+from __future__ import annotations
+
+import re
+
+from pyconsul_agent.acl.access import VALID
+from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.agent.cache import Cache, Kind
+from pyconsul_agent.interfaces.http.agent_rights import require
+from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
+from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.intention import Intention
+from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
+from pyconsul_agent.structs.methods import INTENTION_MATCH
+from pyconsul_agent.wire.gojson import Ordered
+from pyconsul_agent.wire.gojson_reader import decode, parse
+from pyconsul_agent.wire.spiffe import parse_identity
+
+MATCHES = Kind("intention-match", INTENTION_MATCH)
+
+
+@struct
+class ConnectAuthorizeRequest:
+    """Consul's struct of this name. The serial number is unused there too."""
+
+    target: str = wire("Target", default="")
+    client_cert_uri: str = wire("ClientCertURI", default="")
+    client_cert_serial: str = wire("ClientCertSerial", default="")
+
+
+class Authorization:
+    """The handler."""
+
+    def __init__(self, defaults: Defaults, cache: Cache) -> None:
+        self._defaults = defaults
+        self._cache = cache
+
+    def routes(self) -> list[Route]:
+        access = VALID.judged("service:write on the target")
+        return [Route("/v1/agent/connect/authorize", (("POST", self.authorize),), access)]
+
+    async def authorize(self, request: Request) -> Response:
+        """Whether the holder of an identity may connect to a service of this agent."""
+        try:
+            body = decode(ConnectAuthorizeRequest, parse(request.body))
+        except ValueError as error:
+            raise bad_request(f"Request decode failed: {error}") from None
+        if not body.target:
+            raise bad_request("Target service must be specified")
+        require(request.rights.service_write(body.target))
+        source = _service_of(body.client_cert_uri)
+        target = IntentionMatchEntry(namespace="default", name=body.target)
+        asked = IntentionQueryRequest(
+            datacenter=datacenter_of(request, self._defaults),
+            token=token_of(request, self._defaults),
+            match=IntentionQueryMatch(type="destination", entries=(target,)),
+        )
+        found = await self._cache.get(MATCHES, asked)
+        rows = (found.value.matches or ((),))[0] or ()
+        row = next((row for row in rows if row.source_name in ("*", source)), None)
+        allowed, reason = self._by_default(request) if row is None else _by_intention(row)
+        answer = Ordered(Authorized=allowed, Reason=reason)
+        return json_response(answer, request, pretty=self._defaults.pretty, headers=found.headers)
+
+    def _by_default(self, request: Request) -> tuple[bool, str]:
+        if policy := self._defaults.intention_policy:
+            return policy == "allow", "Default intention policy"
+        if request.who is not UNRESTRICTED:
+            return request.rights.default_allow, "Default behavior configured by ACLs"
+        return True, "ACLs disabled, access is allowed by default"
+
+
+def _service_of(uri: str) -> str:
+    """Trust domain and datacenter are left to the TLS handshake. Raises HTTPError."""
+    try:
+        identity = parse_identity(uri)
+    except ValueError:
+        kind = "Service" if re.fullmatch(r"spiffe://[^/]+\.[^/]+", uri) else "Connect"
+        raise bad_request(f"ClientCertURI not a valid {kind} identifier") from None
+    if identity.is_agent:
+        raise bad_request("ClientCertURI not a valid Service identifier")
+    return identity.name
+
+
+def _by_intention(row: Intention) -> tuple[bool, str]:
+    """Permissions are about HTTP requests, so they deny a whole connection."""
+    known_as = f"ID: {row.id}, " if row.id else ""
+    start = f"default/{row.source_name} => default/{row.destination_name} ({known_as}Precedence: {row.precedence}"
+    if row.permissions:
+        return False, f"Matched L7 intention: {start}, Permissions: {len(row.permissions)})"
+    return row.action == "allow", f"Matched L4 intention: {start}, Action: {row.action.upper()})"
