@@ -115,6 +115,17 @@ def test_without_connect_and_outside_the_primary_rows_stay(how):
 def test_a_state_without_rows_is_told_at_once_and_one_with_rows_is_not():
     empty, full = World(), World(*ROWS)
     for world in (empty, full):
-        run(intentions.establish_intentions(world.store, world, world.log))
-        run(intentions.establish_intentions(world.store, world, world.log))
+        run(intentions.establish_intentions(world.store, world, world.log, world.servers()))
+        run(intentions.establish_intentions(world.store, world, world.log, world.servers()))
     assert (empty.kinds, full.kinds) == ([CommandType.INTENTION], [])
+
+
+@pytest.mark.parametrize("is_primary", [True, False])
+def test_a_state_without_rows_is_told_only_when_no_server_is_older_than_1_9(is_primary):
+    world = World()
+    world.features = {}
+    run(intentions.establish_intentions(world.store, world, world.log, world.servers()))
+    assert not len(world.store.tables.system_metadata)
+    world.features = {"si": 1}
+    run(world.migration(is_primary=is_primary).run())
+    assert intention.in_config_entries(world.store.tables)

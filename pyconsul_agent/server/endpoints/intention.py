@@ -168,6 +168,8 @@ class Intentions:
             mutation = self._deletion(row)
         else:
             raise RPCError(f"Invalid Intention operation: {request.op}")
+        if not intention.in_config_entries(self._store.tables):  # servers before 1.9 cannot apply a mutation
+            raise RPCError("Intentions are read only while being upgraded to config entries")
         body = IntentionRequest(datacenter=request.datacenter, op=request.op, mutation=mutation, token=request.token)
         await propose(self._proposer, CommandType.INTENTION, body)
         if mutation.value is not None and mutation.value.legacy_id:

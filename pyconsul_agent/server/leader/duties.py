@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER
+from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.control import AccessControl
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.core import Core
@@ -57,10 +59,11 @@ def make_leader_loop(
     """`on_ready` hears when a new leader may answer reads."""
     config, store, raft, log = core.config, core.store, core.raft, core.log
     now, meter, ca = core.env.clock.monotonic, core.meters.duties, methods.ca
+    servers = partial(core.datacenters.servers_in, config.datacenter)
     migration = IntentionMigration(
         store, raft, log,
         connect_enabled=config.connect_enabled, is_primary=config.is_primary,
-        servers=lambda: core.datacenters.servers_in(config.datacenter),
+        servers=servers,
     )  # fmt: skip
     features = Features(
         store, raft, config, log,
@@ -78,7 +81,7 @@ def make_leader_loop(
         establish=(
             features.establish,
             *access.establish,
-            *Establishment(store, raft, config, log).steps(),
+            *Establishment(store, raft, config, log, servers).steps(),
             *([ca.establish] if ca else []),
         ),
         on_ready=on_ready,
@@ -99,7 +102,10 @@ def make_leader_loop(
 class Establishment:
     """What must be written before a new leader answers reads: the first leader of a cluster writes most of it."""
 
-    def __init__(self, store: Store, proposer: Proposer, config: ServerConfig, log: Log) -> None:
+    def __init__(
+        self, store: Store, proposer: Proposer, config: ServerConfig, log: Log, servers: Callable[[], list[ServerInfo]]
+    ) -> None:
+        self._servers = servers
         self._store = store
         self._proposer = proposer
         self._config = config
@@ -119,7 +125,7 @@ class Establishment:
 
     async def _intentions(self) -> None:
         if self._config.connect_enabled:
-            await establish_intentions(self._store, self._proposer, self._log)
+            await establish_intentions(self._store, self._proposer, self._log, self._servers())
 
     async def _entries(self) -> None:
         config = self._config

@@ -25,9 +25,14 @@ PAUSE_S = 0.02
 """Between two entries: a state with thousands is moved while others write."""
 
 
-async def establish_intentions(store: Store, proposer: Proposer, log: Log) -> None:
+def _all_read_entries(servers: Iterable[ServerInfo]) -> bool:
+    """Servers before 1.9 do not, and panic on a snapshot that says that entries are used."""
+    return all(server.features.get(FEATURE) == 1 for server in servers)
+
+
+async def establish_intentions(store: Store, proposer: Proposer, log: Log, servers: Iterable[ServerInfo]) -> None:
     """Say in the log that config entries are used, once, when there is nothing to move. Raises RPCError."""
-    if in_config_entries(store.tables) or len(store.tables.intentions):
+    if in_config_entries(store.tables) or len(store.tables.intentions) or not _all_read_entries(servers):
         return
     try:
         await propose(proposer, CommandType.INTENTION, IntentionRequest(op="delete-all"))
@@ -62,14 +67,14 @@ class IntentionMigration:
         self._servers = servers
 
     async def run(self) -> None:
-        """Over at once when there is nothing to move. Raises RPCError when it cannot be written."""
+        """Over at once when entries are used already. Raises RPCError when it cannot be written."""
         tables = self._store.tables
-        if not self._connect_enabled or in_config_entries(tables) or not len(tables.intentions):
+        if not self._connect_enabled or in_config_entries(tables):
             return
-        if not self._is_primary:
+        if not self._is_primary and len(tables.intentions):
             self._log.warn("intentions of before Consul 1.9 are kept as they are and cannot be changed")
             return
-        while not all(server.features.get(FEATURE) == 1 for server in self._servers()):
+        while not _all_read_entries(self._servers()):
             await asyncio.sleep(LOOK_INTERVAL_S)
         entries = moved_to_entries(self._store.tables.intentions.scan())
         try:
