@@ -128,4 +128,6 @@ def _texts(value: Any) -> Any:
         return {_texts(key): _texts(inner) for key, inner in value.items()}
     if isinstance(value, list):
         return [_texts(inner) for inner in value]
+    if isinstance(value, bytes) and value.startswith(b"\x01"):  # a time, in Go's binary form
+        return f"<{len(value)} bytes>"
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else value

@@ -6,8 +6,8 @@
     python -m conformance.tls_golden --agent-command consul --peer-command consul    the recorded program itself
 
 The last line is `N passed, N failed`; the exit code is 1 when one failed. Each step of a scenario has one of the keys
-`do` (HTTP), `rpc` (a call on the server port), `cert`, `cli`, `log`, `sleep`, `launch`, `fails`, `install`. What
-differs by nature has a name in the transcripts; `detail` is not compared.
+`do` (HTTP), `rpc` (a call on the server port), `cert`, `csr`, `cli`, `log`, `sleep`, `launch`, `fails`, `install`.
+What differs by nature has a name in the transcripts; `detail` is not compared.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any
 
 from conformance.http_agent import NotReady, combine
 from conformance.tls_calls import Caller, refusal
-from conformance.tls_certificates import describe, make_files
+from conformance.tls_certificates import describe, make_files, openssl
 from testbed.addresses import claimed_net
 from testbed.processes import OURS, AgentProcess
 from testbed.programs import Missing, real_consul, report_missing
@@ -124,7 +124,8 @@ class Names:
     def named(self, value: Any) -> Any:
         """`value` as a transcript has it."""
         if isinstance(value, dict):
-            return {key: self.named(inner) for key, inner in value.items()}
+            kept = (key for key in value if key != "SerialNumber")
+            return {key: "<index>" if key.endswith("Index") else self.named(value[key]) for key in kept}
         if isinstance(value, list):
             return [self.named(inner) for inner in value]
         if not isinstance(value, str):
@@ -138,7 +139,7 @@ class Names:
             value = value.replace(domain, f"<{name}>").replace(f".{domain[:8]}.", f".<{name} first 8>.")
         if re.fullmatch(r"[0-9a-f]{2}(:[0-9a-f]{2}){19,}", value):
             return self._digests.setdefault(value, f"<hex {len(self._digests) + 1}>")
-        value = re.sub(r"\bpri-[a-z0-9]{7,8}\.", "pri-<uid>.", value)
+        value = re.sub(r"\b(pri|sec)-[a-z0-9]{7,8}\.", r"\1-<uid>.", value)
         return re.sub(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----\n?", self._pem, value, flags=re.DOTALL)
 
     def _pem(self, found: re.Match[str]) -> str:
@@ -202,6 +203,7 @@ class Run:
         for kind, work in (
             ("do", self._ask), ("rpc", self._ask), ("log", self._logged), ("launch", self._launch),
             ("fails", self._refuse), ("install", self._install), ("cert", self._describe), ("cli", self._run_command),
+            ("csr", self._request),
         ):  # fmt: skip
             if kind in step:
                 return work(step)
@@ -229,7 +231,9 @@ class Run:
         method, path = self._fill(step["do"]).split(" ", 1)
         port = agent.ports[step.get("port", "https" if "tls" in step else "http")]
         body = json.dumps(self._fill(step["json"])) if "json" in step else step.get("body")
-        answer, _ = self._calls.http(port, step.get("tls"), method, path, body, step.get("headers", {}))
+        answer, shown = self._calls.http(port, step.get("tls"), method, path, body, step.get("headers", {}))
+        if name := step.get("tls", {}).get("peer"):
+            self._variables[name] = shown
         return answer
 
     def _rpc(self, agent: Agent, step: Step) -> dict[str, Any]:
@@ -263,6 +267,15 @@ class Run:
     def _install(self, step: Step) -> dict[str, Any]:
         for name, source in step["install"].items():
             shutil.copy(self._certificates / source, self._agent(step).directory / name)
+        return {}
+
+    def _request(self, step: Step) -> dict[str, Any]:
+        key, csr = self._root / "request-key.pem", self._root / "request.pem"
+        openssl(
+            "req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/",
+            "-addext", f"subjectAltName={step['csr']}", "-keyout", str(key), "-out", str(csr),
+        )  # fmt: skip
+        self._variables |= {"csr": csr.read_text(), "key": key.read_text()}
         return {}
 
     def _describe(self, step: Step) -> dict[str, Any]:

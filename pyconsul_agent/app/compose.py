@@ -38,7 +38,6 @@ from pyconsul_agent.app.settings import (
     request_rates,
     tls_settings,
 )
-from pyconsul_agent.app.unsupported import refuse_unsupported
 from pyconsul_agent.app.watch_api import ask, own_api
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
@@ -55,6 +54,7 @@ from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.tasks import TaskOwner
 from pyconsul_agent.server.recovery import recover_if_asked
 from pyconsul_agent.structs.member import UserEvent
+from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 
@@ -70,7 +70,6 @@ class Agent:
         *,
         reread: Reread | None = None,
     ) -> None:
-        refuse_unsupported(options)
         self.options = options
         self._env = env
         self._issued: Issued | None = None
@@ -247,6 +246,7 @@ class Agent:
         await source.obtain()
         self._log.info("auto-config started")
         self._tasks.start(source.run(), "auto encrypt")
+        self._tasks.start(source.follow(lambda asked: self.delegate.call(CONNECT_CA_ROOTS, asked)), "CA roots")
 
     def _take_certificate(self, issued: Issued) -> None:
         self._issued = issued

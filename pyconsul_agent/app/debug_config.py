@@ -6,6 +6,7 @@ also where they are empty. What this agent has no use for is shown with the valu
 
 from __future__ import annotations
 
+import ipaddress
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -175,7 +176,7 @@ def _security(options: Options) -> dict[str, Any]:
         "AutoConfig": _auto_config(),
         "AutoEncryptAllowTLS": options.auto_encrypt.allow_tls,
         "AutoEncryptDNSSAN": list(options.auto_encrypt.dns_san),
-        "AutoEncryptIPSAN": list(options.auto_encrypt.ip_san),
+        "AutoEncryptIPSAN": [_ip_bytes(address) for address in options.auto_encrypt.ip_san],
         "AutoEncryptTLS": options.auto_encrypt.tls,
         "CAFile": tls.ca_file,
         "CAPath": tls.ca_path,
@@ -413,3 +414,8 @@ def _telemetry(options: Options) -> dict[str, Any]:
         "StatsdAddr": telemetry.statsd_address,
         "StatsiteAddr": telemetry.statsite_address,
     }
+
+
+def _ip_bytes(address: str) -> list[int]:
+    """As Go holds it: sixteen bytes, also for IPv4."""
+    return list(ipaddress.IPv6Address(address if ":" in address else f"::ffff:{address}").packed)

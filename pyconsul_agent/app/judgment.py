@@ -14,7 +14,6 @@ from pyconsul_agent.agent.watches import understood
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.settings import dns_config
-from pyconsul_agent.app.unsupported import refuse_unsupported
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.syslog import FACILITIES
@@ -24,7 +23,6 @@ from pyconsul_agent.errors import ConfigError
 def judge(options: Options, environ: Mapping[str, str]) -> None:
     """Raise ConfigError, with the place in the files, if no agent starts with these options."""
     with locating(options.origins):
-        refuse_unsupported(options)
         if options.node_id:
             checked_node_id(options.node_id)
         bootstrap_entries(options.config_entries)

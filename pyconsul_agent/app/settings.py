@@ -199,6 +199,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         intention_policy=options.default_intention_policy,
         request_rates=request_rates(options),
         connect_enabled=options.connect.enabled,
+        auto_encrypt=options.auto_encrypt.allow_tls,
         ca_provider=options.connect.ca_provider,
         ca_config=options.connect.ca_config,
         ca_on_demand=options.dev_mode or not options.data_dir,

@@ -1,4 +1,4 @@
-"""Options that this version does not honor. None is ignored in silence: security stops the agent, the rest is said.
+"""Options that this version does not honor. None is ignored in silence.
 
 Pure. What is said goes into the log once, at the start.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 from operator import attrgetter
 
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.errors import ConfigError
 
 DEFAULTS = Options()
 
@@ -26,12 +25,6 @@ WITHOUT_EFFECT = (
     "tls_prefer_server_cipher_suites",
 )
 OF_CA = ("connect.ca_provider", "connect.ca_config")
-
-
-def refuse_unsupported(options: Options) -> None:
-    """Security options that this version cannot honor must not be ignored. Raises ConfigError."""
-    if options.auto_encrypt.allow_tls:
-        raise ConfigError("auto_encrypt.allow_tls is set, but this version does not hand out certificates to agents")
 
 
 def without_effect(options: Options) -> list[str]:

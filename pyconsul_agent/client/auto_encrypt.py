@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from pyconsul_agent.env.base import Clock, Resolver
@@ -20,7 +20,8 @@ from pyconsul_agent.env.tls import Issued
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.structs.connect_ca import CASignRequest, SignedResponse
+from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
+from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
 
@@ -31,6 +32,9 @@ AT_ONCE = 2
 PAUSE_S_MAX = 600.0
 RENEWAL = (0.6, 0.9)
 """In this part of its life a certificate is renewed."""
+ROOTS_PAUSE_S = 10.0
+SPREAD_S = 30.0
+"""Renewals after a rotation are spread over so long."""
 READ_BYTES = 64 * 1024
 
 
@@ -69,6 +73,8 @@ class AutoEncrypt:
         self._log = log
         self._take = take
         self._ends_s = 0.0
+        self._signed_by = ""
+        self._renewed = asyncio.Event()
 
     async def obtain(self) -> None:
         """Ask until a server answers well."""
@@ -82,8 +88,27 @@ class AutoEncrypt:
         """Renew, until cancelled. Call `obtain` before."""
         while True:
             left_s = self._ends_s - self._clock.wall_ns() / 1e9
-            await asyncio.sleep(max(left_s, 0.0) * self._random.uniform(*RENEWAL))
-            await self.obtain()
+            self._renewed.clear()
+            try:
+                async with timeout(max(left_s, SPREAD_S) * self._random.uniform(*RENEWAL)):
+                    await self._renewed.wait()
+            except TimeoutError:
+                await self.obtain()
+
+    async def follow(self, roots: Callable[[DCSpecificRequest], Awaitable[IndexedCARoots]]) -> None:
+        """Until cancelled: renew early when another key signs, or when servers no longer accept the certificate."""
+        index = 0
+        while True:
+            await asyncio.sleep(ROOTS_PAUSE_S)
+            try:
+                found = await roots(DCSpecificRequest(datacenter=self._wanted.datacenter, min_query_index=index))
+                index, outdated = found.index, _signing_key(found) != self._signed_by
+            except ConsulError as error:
+                self._log.debug("Cannot watch the CA roots", error=str(error))
+                index, outdated = 0, "certificate" in str(error)  # TLS alerts reach here as text
+            if outdated:
+                await asyncio.sleep(self._random.uniform(0, SPREAD_S))
+                await self.obtain()
 
     def _pauses(self) -> Iterator[float]:
         """Before each attempt, each with up to a quarter more."""
@@ -153,5 +178,11 @@ class AutoEncrypt:
         if not issued.chain:
             raise ValueError("the answer has no certificate")
         self._take(issued)
+        self._signed_by = _signing_key(signed.connect_ca_roots)
+        self._renewed.set()
         self._ends_s = float(signed.issued_cert.valid_before.unix_seconds)
         self._log.info("automatically upgraded to TLS")
+
+
+def _signing_key(found: IndexedCARoots) -> str:
+    return next((root.signing_key_id for root in found.roots or () if root.active), "")

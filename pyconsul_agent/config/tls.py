@@ -37,10 +37,17 @@ def settled(options: Options) -> Options:
         rpc = replace(rpc, verify_incoming=True)
     if options.verify_incoming_https and given.https.verify_incoming is None:
         https = replace(https, verify_incoming=True)
-    if rpc.verify_server_hostname or options.auto_encrypt.tls:
+    if rpc.verify_server_hostname:
         rpc = replace(rpc, verify_outgoing=True)
     if options.auto_encrypt.tls:
         _judge_first_contact(options, rpc)
+    for address in options.auto_encrypt.ip_san:
+        if parse_ip(address) is None:
+            raise ConfigError(f"auto_encrypt.ip_san: invalid ip address: {address}")
+    if options.auto_encrypt.allow_tls and options.server:
+        if not (rpc.cert_file and rpc.key_file):
+            raise ConfigError("auto_encrypt.allow_tls needs cert_file and key_file: agents ask over TLS")
+        options = replace(options, connect=replace(options.connect, enabled=True))
     for port in (rpc, https):
         _judge_authorities(port)
     tls = TLS(
@@ -49,7 +56,7 @@ def settled(options: Options) -> Options:
         https=_judged(https),
         grpc=_grpc(options, defaults, https),
     )
-    return replace(options, tls=tls, warnings=(*options.warnings, *_doubts(tls, server=options.server)))
+    return replace(options, tls=tls, warnings=(*options.warnings, *_doubts(tls, options)))
 
 
 def grpc_follows_https(options: Options) -> bool:
@@ -95,9 +102,6 @@ def _judge_first_contact(options: Options, rpc: PortTLS) -> None:
         raise ConfigError("auto_encrypt.tls needs ca_file: without it whoever answers first would be trusted")
     if not (options.retry_join or options.start_join):
         raise ConfigError("auto_encrypt.tls needs retry_join: these servers are asked for a certificate")
-    for address in options.auto_encrypt.ip_san:
-        if parse_ip(address) is None:
-            raise ConfigError(f"auto_encrypt.ip_san: invalid ip address: {address}")
 
 
 def _judge_authorities(port: PortTLS) -> None:
@@ -114,17 +118,17 @@ def suites_of(port: PortTLS) -> tuple[str, ...]:
     return tuple(name.strip() for name in port.tls_cipher_suites.split(",") if name.strip())
 
 
-def _doubts(tls: TLS, *, server: bool) -> list[str]:
+def _doubts(tls: TLS, options: Options) -> list[str]:
     """What an operator would want to know of settings that do less than they seem to: the worst alone."""
     rpc, https = tls.internal_rpc, tls.https
     for given, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):
         if any(getattr(port, given) and not getattr(port, missing) for port in (rpc, https)):
             return [f"{given} is set without {missing}: there is no certificate to show"]
-    if not rpc.verify_outgoing:
+    if not (rpc.verify_outgoing or options.auto_encrypt.tls):
         has_any = rpc.ca_file or rpc.ca_path or rpc.cert_file
         return ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"] if has_any else []
     if not rpc.verify_server_hostname:
         return ["every certificate of the CA can pass for a server's: set verify_server_hostname"]
-    if server and not rpc.verify_incoming:
+    if options.server and not rpc.verify_incoming:
         return ["this server takes calls without TLS and without a certificate: set verify_incoming"]
     return []

@@ -9,11 +9,11 @@ from __future__ import annotations
 import functools
 import ssl
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.env.pem import Read, authorities, load_pair, pair
+from pyconsul_agent.env.pem import Read, authorities, certificates, load_pair, pair
 from pyconsul_agent.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -154,6 +154,7 @@ class Contexts:
     """What is in use at one time. A listener without a context has no certificate."""
 
     rpc_settings: TLSSettings = TLSSettings()
+    rpc_material: Material = field(default_factory=lambda: Material(TLSSettings()))
     rpc: ssl.SSLContext | None = None
     """Behind byte 3 of the server port."""
     rpc_anonymous: ssl.SSLContext | None = None
@@ -180,6 +181,22 @@ class AgentTLS:
     def __init__(self, contexts: Contexts | None = None, *, domain: str = "consul") -> None:
         self.now = contexts or Contexts()
         self._domain = domain.strip(".")
+        self._roots: Callable[[], list[str]] = list
+        self._admitting: tuple[Material, ssl.SSLContext | None] | None = None
+
+    def admit(self, roots: Callable[[], list[str]]) -> None:
+        """Let the server port, and nothing else, also accept clients of these authorities (PEM), which may change."""
+        self._roots = roots
+
+    def rpc_listener(self) -> ssl.SSLContext | None:
+        """`now.rpc`, with the authorities of `admit`."""
+        own, roots = self.now.rpc_material, self._roots()
+        if not roots or not own.settings.verify_incoming:
+            return self.now.rpc
+        wanted = replace(own, authorities=[*own.authorities, *certificates("\n".join(roots))])
+        if self._admitting is None or self._admitting[0] != wanted:
+            self._admitting = wanted, wanted.server(verify=True)
+        return self._admitting[1]
 
     def server_name(self, datacenter: str) -> str:
         """The name that certificates of a datacenter's servers have."""
@@ -209,6 +226,7 @@ def load_contexts(
     With `check_name` checks trust and show what calls to servers do, and expect this name. With `is_issued` a
     certificate comes from the servers: `issued`, once it is there.
     """
+    rpc = replace(rpc, verify_outgoing=rpc.verify_outgoing or is_issued)
     for_rpc, for_https = _material(files, rpc), _material(files, https)
     if issued is not None:
         trusted = [*for_rpc.authorities, *issued.authorities]
@@ -225,6 +243,7 @@ def load_contexts(
     native = for_rpc.server(verify=True, alpn=tuple(RPC_PROTOCOLS)) if for_rpc.authorities else None
     return Contexts(
         rpc_settings=rpc,
+        rpc_material=for_rpc,
         rpc=for_rpc.server(verify=rpc.verify_incoming),
         rpc_anonymous=for_rpc.server(verify=False),
         rpc_native=native,

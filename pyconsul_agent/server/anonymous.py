@@ -2,25 +2,63 @@
 
 from __future__ import annotations
 
+import ssl
+
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.errors import RPCError
-from pyconsul_agent.wire import netrpc
+from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.structs.connect_ca import CASignRequest, SignedResponse
+from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN
+from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.wire import msgpack, netrpc
 
 SIGN = "AutoEncrypt.Sign"
 CONFIGURE = "AutoConfig.InitialConfiguration"
 
 
-class AnonymousService:
-    """Answers as a server does that hands out no certificates to agents."""
+class AgentCertificates:
+    """`auto_encrypt.allow_tls`. Any server answers, by two calls that a leader of either make offers."""
 
-    def __init__(self, *, connect_enabled: bool) -> None:
+    def __init__(self, remote: Remote, tls: AgentTLS, datacenter: str) -> None:
+        self._remote = remote
+        self._tls = tls
+        self._datacenter = datacenter
+
+    async def sign(self, request: CASignRequest) -> SignedResponse:
+        """The certificate of an agent, and whom it is to trust. Raises RPCError."""
+        if request.datacenter not in ("", self._datacenter):
+            raise RPCError(f"mismatched datacenter: the agent is in {request.datacenter}, we are {self._datacenter}")
+        leaf = await self._remote(CONNECT_CA_SIGN, request)
+        if not leaf.agent_uri:  # compat: 1.10 hands out the certificates of services here too
+            raise RPCError("SPIFFE ID in CSR must be an agent ID")
+        own = self._tls.now.rpc_material
+        return SignedResponse(
+            issued_cert=leaf,
+            connect_ca_roots=await self._remote(CONNECT_CA_ROOTS, DCSpecificRequest(datacenter=self._datacenter)),
+            manual_ca_roots=tuple(map(ssl.DER_cert_to_PEM_cert, own.authorities)),
+            verify_server_hostname=own.settings.verify_server_hostname,
+        )
+
+
+class AnonymousService:
+    """Without `certificates` it refuses, and says what would have to be configured."""
+
+    def __init__(self, *, connect_enabled: bool, certificates: AgentCertificates | None = None) -> None:
         self._connect_enabled = connect_enabled
+        self._certificates = certificates
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
-        """Refuse, and say what would have to be configured."""
-        if method_name == SIGN:
-            needed = "AutoEncrypt.AllowTLS" if self._connect_enabled else "Connect"
-            raise RPCError(f"{needed} must be enabled in order to use this endpoint")
+        """Answer a call. Raises RPCError."""
         if method_name == CONFIGURE:
             raise RPCError("Auto Config is disabled")
-        raise RPCError(netrpc.unknown_method(method_name, {"AutoEncrypt", "AutoConfig"}))
+        if method_name != SIGN:
+            raise RPCError(netrpc.unknown_method(method_name, {"AutoEncrypt", "AutoConfig"}))
+        if self._certificates is None:
+            needed = "AutoEncrypt.AllowTLS" if self._connect_enabled else "Connect"
+            raise RPCError(f"{needed} must be enabled in order to use this endpoint")
+        try:
+            request = msgpack.decode(CASignRequest, body)
+        except DecodeError as error:
+            raise RPCError(netrpc.decoder_failed(error.reason)) from error
+        return msgpack.encode(await self._certificates.sign(request))

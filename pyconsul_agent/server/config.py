@@ -75,6 +75,8 @@ class ServerConfig:
     primary_datacenter: str = ""
     """Where config entries are written; empty: here."""
     connect_enabled: bool = False
+    auto_encrypt: bool = False
+    """Whether client agents get certificates of Connect's CA, and are admitted with them."""
     ca_provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict)
     """Both count only when the CA is created."""

@@ -24,7 +24,7 @@ from pyconsul_agent.runtime.tasks import TaskOwner
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.control import Admit, access_control
 from pyconsul_agent.server.acl.web import Web
-from pyconsul_agent.server.anonymous import AnonymousService
+from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
@@ -157,6 +157,10 @@ class ServerNode(ServerDelegate):
             core.dialer, env.clock, log.named("grpc"), core.store, core.directory, self.tokens,
             datacenter=config.datacenter, settled=lambda: core.raft.settled, call=self._service.call,
         )  # fmt: skip
+        certificates = None
+        if config.auto_encrypt:
+            certificates = AgentCertificates(self._service.call, core.tls, config.datacenter)
+            core.tls.admit(lambda: [root.root_cert for root in core.store.tables.ca_roots.scan()])
         rpc = RPCServer(
             env.net, env.clock, log.named("rpc"), self._service,
             plain=self.reads.serve, raft_accept=self._accept_raft,
@@ -167,7 +171,7 @@ class ServerNode(ServerDelegate):
                 connections_per_client_max=config.rpc_connections_per_client,
             ),
             accepted=core.meters.rpc.accepted.add, tls=core.tls, datacenter=config.datacenter,
-            anonymous=AnonymousService(connect_enabled=config.connect_enabled),
+            anonymous=AnonymousService(connect_enabled=config.connect_enabled, certificates=certificates),
         )  # fmt: skip
         return streaming, rpc
 

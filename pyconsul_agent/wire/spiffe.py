@@ -27,6 +27,11 @@ class Identity(NamedTuple):
         return f"spiffe://{self.trust_domain}{path}"
 
 
+def is_of_connect(uri: str) -> bool:
+    """Whether it names a service or a client agent in the trust domain of some cluster."""
+    return re.match(r"spiffe://[^/]+\.consul/(ns|agent/client)/", uri, re.IGNORECASE) is not None
+
+
 def parse_identity(uri: str) -> Identity:
     """Raises ValueError."""
     if not uri.startswith("spiffe://"):

@@ -42,7 +42,7 @@ BAD_OPTIONS = [
     (["-hcl", 'acl { down_policy = "open" }'], 'invalid ACL down policy "open"'),
     (["-hcl", 'ca_file = "x"'], "Error loading from x: open x: no such file or directory"),
     (["-hcl", 'cert_file = "x" key_file = "y"'], "Failed to load cert/key pair: open x: no such file or directory"),
-    (["-hcl", "auto_encrypt { allow_tls = true }"], "auto_encrypt.allow_tls is set, but this version does not"),
+    (["-hcl", "auto_encrypt { allow_tls = true }"], "auto_encrypt.allow_tls needs cert_file and key_file"),
     (["-bind", "192.0.2.1"], "bind: cannot assign requested address"),
     (["-data-dir", ""], "data_dir cannot be empty"),
     (["-data-dir", "/proc/version"], "data_dir /proc/version cannot be used: file exists"),

@@ -119,7 +119,7 @@ def test_a_certificate_is_asked_for_and_shown_from_then_on():
     assert ssl.PEM_cert_to_DER_cert(CONNECT.pem) in issued.authorities
     assert contexts.rpc_settings.verify_server_hostname, "the servers' own setting is taken over"
     assert contexts.https is not None, "HTTPS has it too where there are no files"
-    assert "unknown certificate authority" in answer, "it was shown; servers of ours do not trust Connect's CA"
+    assert "unknown certificate authority" in answer, "it was shown; these servers do not trust Connect's CA"
 
 
 def test_it_is_asked_for_until_there_is_one():

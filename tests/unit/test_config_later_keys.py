@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.app.unsupported import refuse_unsupported, without_effect
+from pyconsul_agent.app.unsupported import without_effect
 from pyconsul_agent.config import build
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.sources import parse_file
@@ -30,7 +30,6 @@ def outcome(key):
     try:
         _, warnings = parse_file("agent.json", json.dumps(block), "json")
         options = configured(merge([NEEDS.get(option, {}), block]))
-        refuse_unsupported(options)
     except ConfigError as error:
         return "refused" if f"{key} is set, but this " in str(error) else str(error)
     if said := [line for line in (*warnings, *without_effect(options)) if "no effect" in line]:

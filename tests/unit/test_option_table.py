@@ -116,7 +116,7 @@ NEEDS = {
     "server_name": {"enable_agent_tls_for_checks": True},
     "bootstrap": {"server": True},
     "bootstrap_expect": {"server": True},
-    "auto_encrypt.allow_tls": {"server": True},
+    "auto_encrypt.allow_tls": {"server": True, "cert_file": "cert.pem", "key_file": "key.pem"},
     "auto_encrypt.tls": {"ca_file": "x", "retry_join": ["x"]},
     **{
         f"{block}verify_{what}": {"ca_file": "x"}

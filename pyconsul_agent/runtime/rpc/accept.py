@@ -22,6 +22,7 @@ from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
 from pyconsul_agent.telemetry.sparing import SparingLog
 from pyconsul_agent.wire.netrpc import FirstByte
+from pyconsul_agent.wire.spiffe import is_of_connect
 
 PLAIN_WINDOW_S = 3600.0
 PLAIN_HOSTS_MAX = 1000
@@ -70,7 +71,7 @@ class Acceptor:
             first = (await reader.readexactly(1))[0]
         contexts = self._tls.now
         if first == FirstByte.TLS:
-            secured = await self._secure(contexts.rpc, reader, writer, peer, timeout_s)
+            secured = await self._secure(self._tls.rpc_listener(), reader, writer, peer, timeout_s)
             return None if secured is None else await self._inner(*secured, peer, timeout_s)
         if first == FirstByte.TLS_INSECURE:
             secured = await self._secure(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
@@ -161,6 +162,10 @@ class Acceptor:
         Else whoever has stolen a client's certificate could lead the cluster.
         """
         settings = self._tls.now.rpc_settings
+        shown = (writer.get_extra_info("ssl_object").getpeercert() or {}).get("subjectAltName", ())
+        if any(kind == "URI" and is_of_connect(name) for kind, name in shown):
+            self._refused("raft is refused to a certificate of Connect's CA", peer=peer)
+            return False
         if not (settings.verify_incoming and settings.verify_server_hostname):
             return True
         wanted = self._tls.server_name(self._datacenter)
