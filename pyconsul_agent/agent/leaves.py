@@ -15,6 +15,7 @@ from pyconsul_agent.agent.cache import CA_ROOTS, WAIT_MAX_S, Cache, Cached
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.connect_ca import NOT_INITIALIZED, RATE_LIMITED, CASignRequest, IndexedCARoots, IssuedCert
@@ -55,6 +56,7 @@ class Leaves:
         self._clock = clock
         self._draw = draw
         self._log = log
+        self._pacer = Pacer()
         self._entries: OrderedDict[tuple[str, str, str], _Entry] = OrderedDict()
 
     async def get(self, service: str, asked: DCSpecificRequest) -> Cached[IssuedCert]:
@@ -118,6 +120,7 @@ class Leaves:
     async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
         from pyconsul_agent.env import issuing
 
+        await self._pacer.turn()
         key = issuing.make_key()
         csr = issuing.signing_request(key, identity.uri)
         request = CASignRequest(datacenter=identity.datacenter, token=token, csr=csr)

@@ -81,6 +81,7 @@ def make_node(
 ) -> Node:
     """The cluster side: a server or a client. `fatal` is told why a server cannot go on."""
     if options.server:
+        providers = Providers(lambda trust: make_client(env, trust))
         return ServerNode(
             server_config(options, node_id),
             env,
@@ -91,7 +92,8 @@ def make_node(
             meters=metrics.parts,
             tls=tls,
             tokens=tokens,
-            web=Providers(lambda trust: make_client(env, trust)),
+            web=providers,
+            http=providers.request,
         )
     return ClientNode(
         client_config(options, node_id),

@@ -34,8 +34,10 @@ def without_effect(options: Options) -> list[str]:
         lines += [
             f"{name} is set, but has no effect without connect.enabled" for name in OF_CA if _is_set(options, name)
         ]
-    elif (provider := options.connect.ca_provider) != "consul":
-        lines.append(f'connect.ca_provider is "{provider}", but this version has only the built-in provider "consul"')
+    elif (provider := options.connect.ca_provider) not in ("consul", "vault"):
+        lines.append(
+            f'connect.ca_provider is "{provider}", but this version has only the providers "consul" and "vault"'
+        )
     return lines
 
 

@@ -38,6 +38,7 @@ class Template:
     public_key: PublicKey
     validity: tuple[datetime, datetime]
     ca: bool = False
+    path_length: int | None = None
     names: Sequence[x509.GeneralName] = ()
     purposes: Sequence[x509.ObjectIdentifier] = ()
     permitted: Sequence[str] = ()
@@ -64,7 +65,7 @@ def issue(template: Template, signer: Key, parent: x509.Certificate | None = Non
         .not_valid_before(begin)
         .not_valid_after(min(end, parent.not_valid_after_utc) if parent else end)
         .add_extension(usage, critical=True)
-        .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
+        .add_extension(x509.BasicConstraints(ca=ca, path_length=template.path_length), critical=True)
         .add_extension(x509.SubjectKeyIdentifier(own_id), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier(key_id(parent) if parent else own_id, None, None), critical=False)
     )
@@ -91,10 +92,11 @@ def cross_sign(
     return certificate_pem(builder.sign(signer, hashes.SHA256()))
 
 
-def signing_request(key: Key, uri: str, further: Sequence[x509.GeneralName] = ()) -> str:
-    """A CSR for an identity."""
+def signing_request(key: Key, uri: str, further: Sequence[x509.GeneralName] = (), name: str = "") -> str:
+    """A CSR for an identity; `name` is the common name."""
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *further])
-    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).add_extension(names, critical=False)
+    subject = common_name(name) if name else x509.Name([])
+    builder = x509.CertificateSigningRequestBuilder().subject_name(subject).add_extension(names, critical=False)
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
 

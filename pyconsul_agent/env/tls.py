@@ -267,7 +267,7 @@ def contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
     found = []
     for path in sorted({path for each in settings for path in _paths(files, each)}):
         try:
-            found.append((path, _reader(files)(path)))
+            found.append((path, bounded_reader(files)(path)))
         except OSError as error:
             found.append((path, str(error).encode()))
     return found
@@ -292,7 +292,7 @@ def _pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
     if not (settings.cert_file and settings.key_file):
         return [], ""
     try:
-        return pair(settings.cert_file, settings.key_file, _reader(files))
+        return pair(settings.cert_file, settings.key_file, bounded_reader(files))
     except ValueError as error:
         raise ConfigError(f"Failed to load cert/key pair: {error}") from None
 
@@ -315,13 +315,15 @@ def _authorities(files: Files, settings: TLSSettings) -> list[bytes]:
 
 def _authorities_of(files: Files, path: str) -> list[bytes]:
     try:
-        return authorities(path, _reader(files))
+        return authorities(path, bounded_reader(files))
     except ValueError as error:
         about = f"Error loading from {path}" if str(error).startswith("open ") else "failed to parse PEM"
         raise ConfigError(f"{about}: {error}") from None
 
 
-def _reader(files: Files) -> Read:
+def bounded_reader(files: Files) -> Read:
+    """Reads regular files of a size that certificates and keys can have."""
+
     def read(path: str) -> bytes:
         if files.exists(path) and not files.is_file(path):
             raise OSError(0, "not a regular file")  # a pipe would stop the agent
@@ -342,6 +344,11 @@ def _files_below(files: Files, folder: str) -> list[str]:
 
 
 # --- the world outside --------------------------------------------------------------------------------------------
+
+
+def for_calls(files: Files, settings: TLSSettings, name: str) -> AgentTLS:
+    """For HTTP requests with files of their own; `name` is expected instead of the host. Raises ConfigError."""
+    return AgentTLS(Contexts(checks=CheckTLS(_material(files, settings), name)))
 
 
 def verify_as_go(context: ssl.SSLContext) -> None:

@@ -32,7 +32,7 @@ from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.leader.standing import Standing
-from pyconsul_agent.server.seams import Endpoint, Remote
+from pyconsul_agent.server.seams import Endpoint, HTTPCall, Remote
 
 if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
@@ -57,6 +57,7 @@ def offered(
     remote: Remote,
     introduce: Callable[[str], Awaitable[None]],
     access: AccessControl,
+    http: HTTPCall | None,
 ) -> Offered:
     """Build every endpoint. `standings` is how autopilot judges the servers, by id; `remote` makes calls of our own.
 
@@ -69,7 +70,7 @@ def offered(
     near = Near(store, own)
     blocking = Blocking(store, consistency, env.random, waits=Waits(config.query_default_s, config.query_max_s))
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
-    ca = _ca_duty(core, blocking, remote) if connect_enabled else None
+    ca = _ca_duty(core, blocking, remote, http) if connect_enabled else None
     default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
     families: Sequence[Family] = (
         Status(raft, raft, raft.position),
@@ -114,7 +115,7 @@ def offered(
     return Offered([endpoint for family in families for endpoint in family.endpoints()], coordinates, federation, ca)
 
 
-def _ca_duty(core: Core, blocking: Blocking, remote: Remote) -> CADuty:
+def _ca_duty(core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> CADuty:
     from pyconsul_agent.server.ca.duty import CADuty
 
-    return CADuty(core, blocking, remote)
+    return CADuty(core, blocking, remote, http)

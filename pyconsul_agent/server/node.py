@@ -43,6 +43,7 @@ from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
+from pyconsul_agent.server.seams import HTTPCall
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
 from pyconsul_agent.structs.methods import Method
@@ -68,6 +69,7 @@ class ServerNode(ServerDelegate):
         tls: AgentTLS | None = None,
         tokens: OwnTokens | None = None,
         web: Web | None = None,
+        http: HTTPCall | None = None,
     ) -> None:
         core = make_core(
             config, env, storage, log, meters or Instruments(), tls or AgentTLS(), fatal, tokens or OwnTokens()
@@ -89,7 +91,7 @@ class ServerNode(ServerDelegate):
         self._access = access = access_control(core, remote, web)
         methods = offered(
             core, consistency, timers, lambda: autopilot.standings, forwarder, remote,
-            lambda name: self._leader.introduce(name), access,
+            lambda name: self._leader.introduce(name), access, http,
         )  # fmt: skip
         self._leader: LeaderLoop = make_leader_loop(core, autopilot, timers, methods, access, self._leader_wait.news)
         dispatcher: Dispatcher = Dispatcher(

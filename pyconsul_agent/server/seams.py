@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.raft import Configuration
@@ -117,3 +118,12 @@ class Remote(Protocol):
 
     async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Raises RPCError."""
+
+
+class HTTPCall(Protocol):
+    """A request to a server outside of the cluster. See `agent.outgoing.providers`."""
+
+    async def __call__(
+        self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
+    ) -> tuple[int, bytes]:
+        """Status and body. Raises NetError."""

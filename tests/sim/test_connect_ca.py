@@ -8,8 +8,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from pyconsul_agent.env import issuing
+from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.ca.provider import read_request
+from pyconsul_agent.server.ca import csr as requests
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED, CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
 from testbed.acl_cluster import ROOT, rule, simulate
@@ -24,6 +25,10 @@ QUIET = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in (
 
 def builtin(**config):
     return {"Provider": "consul", "Config": config}
+
+
+def read_request(text):
+    return requests.read_request(text, AgentTLS().server_name)
 
 
 def chain(leaf):
@@ -132,7 +137,9 @@ def test_a_refused_configuration_changes_nothing():
             (builtin(PrivateKey=key[:80]), "malformed"),
             (builtin(PrivateKeyBits=7), "key length"),
             (builtin(LeafCertTTL=[1, 2]), "LeafCertTTL"),
-            ({"Provider": "vault"}, '"vault" is not supported'),
+            (builtin(PrivateKeyFile="key.pem"), "send the content as PrivateKey"),
+            ({"Provider": "vault"}, "must provide the Address"),
+            ({"Provider": "aws-pca"}, '"aws-pca" is not supported'),
         ):
             status, text = await api.said(CONFIGURE, body)
             assert (status, reason in text) == (500, True), text
@@ -214,6 +221,9 @@ def test_signing_is_limited_and_agents_wait_for_their_turn():
         (x509.DNSName(WEB + "2"), "invalid host name"),
         (x509.RFC822Name("a@example.com"), "may only contain"),
         (x509.DNSName("Server.dc1.consul"), "reserved for servers"),
+        (x509.DNSName("server.dc2.consul."), "reserved for servers"),
+        (x509.DNSName("*.dc2.consul"), "reserved for servers"),
+        (x509.DNSName("web,server.dc1.consul"), "invalid name"),
     ],
 )
 def test_a_csr_with_a_second_identity_is_refused(name, reason):

@@ -35,7 +35,7 @@ def options(*, dev=False, **flags):
     ("flags", "line"),
     [
         ({"ui_config": {"metrics_provider": "x"}}, "ui_config.metrics_provider is set, but has no effect"),
-        ({"connect": {"enabled": True, "ca_provider": "vault"}}, 'connect.ca_provider is "vault", but'),
+        ({"connect": {"enabled": True, "ca_provider": "aws-pca"}}, 'connect.ca_provider is "aws-pca", but'),
     ],
 )
 def test_option_without_effect_is_said_once(flags, line):

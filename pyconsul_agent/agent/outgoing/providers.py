@@ -1,4 +1,4 @@
-"""Requests of auth methods to identity providers.
+"""Requests of auth methods to identity providers, and of Connect's CA to Vault.
 
 Such a server may hang, lie or send elsewhere, so time and size are bounded and redirects are not followed.
 """
@@ -6,7 +6,7 @@ Such a server may hang, lie or send elsewhere, so time and size are bounded and 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
@@ -34,20 +34,29 @@ class Providers:
         if body is not None:
             headers.append(("Content-Type", "application/json"))
         method = "GET" if body is None else "POST"
-        request = Request(url=url, method=method, headers=tuple(headers), body=body or b"", follows=False)
+        status, answer = await self.request(method, url, headers, body or b"", tls=_trusting(ca_cert), verify=True)
+        if status not in (200, 201):
+            raise NetError(f"{_CREDENTIALS.sub('', url)}: unexpected status {status}")
+        return answer
+
+    async def request(
+        self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
+    ) -> tuple[int, bytes]:
+        """Implements `server.seams.HTTPCall`."""
+        request = Request(
+            url=url, method=method, headers=tuple(headers), body=body, follows=False, skip_verify=not verify
+        )
         found = Head(REPLY_BYTES_MAX)
         try:
-            answer = await self._client(_trusting(ca_cert)).ask(request, found, timeout_s=TIMEOUT_S)
+            answer = await self._client(tls).ask(request, found, timeout_s=TIMEOUT_S)
         except NetError as error:
             raise NetError(_CREDENTIALS.sub("", str(error))) from None
         problem = answer.problem
-        if answer.status not in (200, 201):
-            problem = f"unexpected status {answer.status}"
-        elif found.total > REPLY_BYTES_MAX:
+        if found.total > REPLY_BYTES_MAX:
             problem = f"the answer is larger than {REPLY_BYTES_MAX} bytes"
-        if problem:
+        if problem and answer.status < 300:
             raise NetError(f"{_CREDENTIALS.sub('', url)}: {problem}")
-        return found.data
+        return answer.status, found.data
 
 
 def _trusting(ca_cert: str) -> AgentTLS:

@@ -9,6 +9,7 @@ from pathlib import Path
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.env.pem import read_pem
 from pyconsul_agent.wire.gojson_reader import parse
 
 PATH = "/v1/connect/ca/configuration"
@@ -37,6 +38,18 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(f"Error parsing config file: {error}")
     if not isinstance(config, dict):
         return context.complain("Error parsing config file: expected a JSON object")
+    for flag, key in (("private-key-file", "PrivateKey"), ("root-cert-file", "RootCert")):
+        if not (path := context.text(flag)):
+            continue
+        try:
+            text = read_pem(path, lambda found: Path(found).read_bytes())
+        except ValueError as error:
+            return context.complain(f"Error reading -{flag}: {error}")
+        if not text.strip():
+            return context.complain(f"Error reading -{flag}: {path} is empty")
+        if not isinstance(block := config.get("Config") or {}, dict):
+            return context.complain("Error parsing config file: Config must be a JSON object")
+        config["Config"] = {**block, key: text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
     try:
@@ -58,6 +71,8 @@ SET_CONFIG = Command(
         Flag("config-file", "string", "JSON file with Provider and Config."),
         Flag("force-without-cross-signing", "bool", "Rotate without a signature of the old root. Connections can "
              "fail until all services have the new one."),
+        Flag("private-key-file", "string", "PEM file whose content is sent as PrivateKey."),
+        Flag("root-cert-file", "string", "PEM file whose content is sent as RootCert."),
     ),
     groups="CS",
 )  # fmt: skip

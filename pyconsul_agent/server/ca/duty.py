@@ -8,42 +8,52 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.ca.primary import PrimaryCA
+from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.seams import HTTPCall, Remote
 from pyconsul_agent.state import connect_ca
-from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta
 
 if TYPE_CHECKING:
     from pyconsul_agent.server.ca.authority import Authority
+    from pyconsul_agent.server.ca.signing import Signing
 
 RETRY_FIRST_S, RETRY_MAX_S = 2.0, 256.0
 REPLICATION_WAIT_S = 5.0
-PRUNE_INTERVAL_S = 3600.0
-NO_SECONDARIES = "a Connect CA in secondary datacenters is not supported by this version"
+MAINTENANCE_INTERVAL_S = 60.0
+WATCH_PAUSE_S = 1.0
 
 
 class CADuty:
     """Exists only with `connect.enabled`."""
 
-    def __init__(self, core: Core, blocking: Blocking, remote: Remote) -> None:
+    def __init__(self, core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> None:
         self._core = core
         self._blocking = blocking
         self._remote = remote
+        self._http = http
         self._log = core.log.named("connect")
-        self._creates = core.config.is_primary and not core.config.ca_on_demand
+        self._tables = CATables(core.store, core.raft)
+        self._primary: PrimaryCA | None = None
+        if not core.config.is_primary:
+            self._primary = PrimaryCA(remote, core.config.primary_datacenter, lambda: core.tokens.replication)
 
     @cached_property
     def authority(self) -> Authority:
-        """Raises RPCError outside of the primary datacenter."""
-        core = self._core
-        if not core.config.is_primary:
-            raise RPCError(NO_SECONDARIES)
+        """What changes the CA."""
         from pyconsul_agent.server.ca.authority import Authority
 
-        return Authority(core.store, core.raft, core.config, core.env, self._log)
+        return Authority(self._tables, self._primary, self._http, self._core.config, self._core.env, self._log)
+
+    @cached_property
+    def signing(self) -> Signing:
+        """What answers CSRs."""
+        from pyconsul_agent.server.ca.signing import Signing
+
+        return Signing(self.authority, self._tables, self._core.config, self._core.tls.server_name)
 
     async def ensure(self) -> None:
         """Before a request that needs the CA: have it created if that is still to be done. Raises RPCError."""
@@ -59,32 +69,57 @@ class CADuty:
         await self._blocking.run(arrival, lambda watch: QueryMeta(index=connect_ca.roots(core.store, watch)[0]))
 
     async def establish(self) -> None:
-        """A new leader's attempt. It leads whatever comes of it."""
-        _, stored = connect_ca.config(self._core.store, WatchSet())
-        if not self._core.config.is_primary:
-            self._log.warn(NO_SECONDARIES)
-        elif stored is not None and stored.provider != "consul":
-            self._log.warn("the CA provider is not supported by this version", provider=stored.provider)
-        elif self._exists():
-            self._log.info("initialized primary datacenter CA from existing CARoot with provider", provider="consul")
-        elif self._creates:
-            try:
-                await self.authority.initialize()
-            except Exception as error:  # the edge of the duty
-                self._log.error("Failed to initialize Connect CA", error=f"{type(error).__name__}: {error}")
+        """A new leader's attempt, if it depends on nobody else. It leads whatever comes of it."""
+        if self._exists():
+            kind = "secondary" if self._primary else "primary"
+            self._log.info(
+                f"initialized {kind} datacenter CA from existing CARoot with provider", provider=self._provider()
+            )
+        elif self._is_self_contained():
+            await self._attempt()
 
     async def run(self) -> None:
-        """Try again until there is a CA, then prune its roots."""
-        pause_s = RETRY_FIRST_S
-        while self._creates and not self._exists():
-            await asyncio.sleep(pause_s)
-            await self.establish()
-            pause_s = min(2 * pause_s, RETRY_MAX_S)
-        while self._core.config.is_primary:
-            await asyncio.sleep(PRUNE_INTERVAL_S)
-            _, stored = connect_ca.config(self._core.store, WatchSet())
-            if stored is not None and stored.provider == "consul" and len(self._core.store.tables.ca_roots) > 1:
-                await self.authority.prune()
+        """Try again until there is a CA, then maintain it."""
+        pause_s, index = RETRY_FIRST_S, 0
+        while True:
+            if await self._attempt():
+                pause_s, index = RETRY_FIRST_S, await self._wait(index)
+            else:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, MAINTENANCE_INTERVAL_S if self._exists() else RETRY_MAX_S)
+
+    async def _attempt(self) -> bool:
+        """Create or maintain the CA; whether that went well."""
+        exists = self._exists()
+        try:
+            if exists and (not self._is_self_contained() or len(self._core.store.tables.ca_roots) > 1):
+                await self.authority.maintain()
+            elif not exists and (not self._core.config.ca_on_demand or self._tables.config() is not None):
+                await self.authority.initialize()
+        except Exception as error:  # the edge of the duty
+            failed = "Failed to maintain Connect CA" if exists else "Failed to initialize Connect CA"
+            self._log.error(failed, error=f"{type(error).__name__}: {error}")
+            return False
+        return True
+
+    async def _wait(self, index: int) -> int:
+        """For the interval, or until the primary's roots have passed `index`; their index."""
+        if self._primary is None or not self._exists():
+            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+            return 0
+        await asyncio.sleep(WATCH_PAUSE_S)
+        try:
+            return (await self._primary.roots(index, MAINTENANCE_INTERVAL_S)).index
+        except RPCError as error:
+            self._log.warn("Cannot watch the CA roots", error=str(error))
+            return 0
+
+    def _provider(self) -> str:
+        stored = self._tables.config()
+        return stored.provider if stored is not None else self._core.config.ca_provider
+
+    def _is_self_contained(self) -> bool:
+        return self._primary is None and self._provider() == "consul"
 
     def _exists(self) -> bool:
-        return connect_ca.active_root(self._core.store) is not None
+        return self._tables.active_root() is not None

@@ -1,11 +1,15 @@
-"""The `Config` of the built-in CA provider: its keys, defaults and rules."""
+"""The `Config` of the CA providers: its keys, defaults and rules."""
 
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
 from typing import Any
 
+from pyconsul_agent.env.base import Files
+from pyconsul_agent.env.pem import read_pem
+from pyconsul_agent.env.tls import bounded_reader
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.base import Duration, duration, struct, wire
 from pyconsul_agent.structs.connect_ca import CAConfiguration
@@ -18,13 +22,18 @@ KEY_BITS = {"ec": (256, 224, 384, 521), "rsa": (2048, 4096)}
 """The first is the default."""
 STORED_NAMES = (
     "LeafCertTTL", "IntermediateCertTTL", "RootCertTTL", "RotationPeriod", "PrivateKeyType", "PrivateKeyBits",
-    "PrivateKey", "RootCert", "CSRMaxPerSecond", "CSRMaxConcurrent",
+    "PrivateKey", "RootCert", "CSRMaxPerSecond", "CSRMaxConcurrent", "Address", "Token", "Namespace", "RootPKIPath",
+    "IntermediatePKIPath", "CAFile", "CAPath", "CertFile", "KeyFile", "TLSServerName", "TLSSkipVerify",
 )  # fmt: skip
+DEFAULT_CONFIG = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
+FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
+"""Keys of `connect.ca_config` that name a file, and where its content is stored."""
+NOT_FOR_VAULT = ("authmethod", "rootpkinamespace", "intermediatepkinamespace", "privatekey")
 
 
 @struct
 class CASettings:
-    """Consul's `ConsulCAProviderConfig`."""
+    """Consul's `ConsulCAProviderConfig` and, from `address` on, `VaultCAProviderConfig`."""
 
     leaf_ttl: Duration = wire("LeafCertTTL", default=Duration(72 * HOUR))
     intermediate_ttl: Duration = wire("IntermediateCertTTL", default=YEAR)
@@ -35,38 +44,83 @@ class CASettings:
     root_cert: str = wire("RootCert", default="")
     max_per_second: float = wire("CSRMaxPerSecond", default=50.0)
     max_concurrent: int = wire("CSRMaxConcurrent", default=0)
+    address: str = wire("Address", default="")
+    token: str = wire("Token", default="")
+    namespace: str = wire("Namespace", default="")
+    root_path: str = wire("RootPKIPath", default="")
+    intermediate_path: str = wire("IntermediatePKIPath", default="")
+    ca_file: str = wire("CAFile", default="")
+    ca_path: str = wire("CAPath", default="")
+    cert_file: str = wire("CertFile", default="")
+    key_file: str = wire("KeyFile", default="")
+    tls_server_name: str = wire("TLSServerName", default="")
+    tls_skip_verify: bool = wire("TLSSkipVerify", default=False)
 
     @property
     def key_kind(self) -> tuple[str, int]:
         """Type and size of a key that is generated."""
         return self.key_type, self.key_bits or KEY_BITS[self.key_type][0]
 
-    @property
-    def provider_id(self) -> str:
-        """The row in which a Consul leader of the primary datacenter looks for the key."""
-        text = f"{self.private_key},{self.root_cert},true"
+    def provider_id(self, *, is_primary: bool) -> str:
+        """The row in which a Consul leader looks for the key."""
+        text = f"{self.private_key},{self.root_cert},{str(is_primary).lower()}"
         return hashlib.sha256(text.encode("utf-8", "surrogateescape")).digest().hex(":")
 
 
-def initial_configuration(provider: str, block: Mapping[str, Any]) -> CAConfiguration:
-    """`connect.ca_provider` and `connect.ca_config` as they are stored."""
+def initial_configuration(provider: str, block: Mapping[str, Any], files: Files) -> CAConfiguration:
+    """`connect.ca_provider` and `connect.ca_config` as they are stored. Raises ValueError for a bad file."""
     names = {name.lower(): name for name in STORED_NAMES}
-    given = {names.get(key.replace("_", "").lower(), key): value for key, value in block.items()}
-    return CAConfiguration(provider=provider, config={"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", **given})
+    config = dict(DEFAULT_CONFIG)
+    for key, value in block.items():
+        if name := FROM_FILES.get(_folded(key)):
+            config[name] = read_pem(str(value), bounded_reader(files))
+            if not config[name].strip():
+                raise ValueError(f"{value} is empty")
+        else:
+            config[names.get(_folded(key), key)] = value
+    return CAConfiguration(provider=provider, config=config)
+
+
+def decoded(config: CAConfiguration) -> CASettings:
+    """Without the rules, which a configuration that Consul stored may break. Raises ValueError."""
+    return mapstructure.decode(CASettings, dict(config.config or {}))[0]
 
 
 def settings_of(config: CAConfiguration) -> CASettings:
     """Raises RPCError for another provider and for values that are not allowed."""
-    if config.provider in ("vault", "aws-pca"):
+    if config.provider == "aws-pca":
         raise RPCError(f"the CA provider {quote(config.provider)} is not supported by this version")
-    if config.provider != "consul":
+    if config.provider not in ("consul", "vault"):
         raise RPCError(f"could not initialize provider: unknown CA provider {quote(config.provider)}")
     try:
-        settings, _ = mapstructure.decode(CASettings, dict(config.config or {}))
+        for key, value in (config.config or {}).items():
+            if name := FROM_FILES.get(_folded(key)):  # else the API would show any file of a server
+                raise ValueError(f"{key} is for the agent's configuration: send the content as {name}")
+            if config.provider == "vault" and value and _folded(key) in NOT_FOR_VAULT:
+                raise ValueError(f"{key} is not supported with Vault")
+        settings = decoded(config)
         _validate(settings)
+        if config.provider == "vault":
+            _validate_vault(settings)
     except ValueError as error:
         raise RPCError(f"error configuring provider: {error}") from None
     return settings
+
+
+def _folded(key: str) -> str:
+    return key.replace("_", "").lower()
+
+
+def _validate_vault(settings: CASettings) -> None:
+    if not settings.address.startswith(("http://", "https://")):
+        raise ValueError("must provide the Address of Vault, with http:// or https://")
+    if not settings.token:
+        raise ValueError("must provide a Vault token")
+    for name, path in (("RootPKIPath", settings.root_path), ("IntermediatePKIPath", settings.intermediate_path)):
+        if not re.fullmatch(r"\w[\w./-]*", path.strip("/"), re.ASCII):
+            raise ValueError(f"must provide the path of a PKI mount as {name}")
+    if settings.root_path.strip("/") == settings.intermediate_path.strip("/"):
+        raise ValueError("RootPKIPath and IntermediatePKIPath must differ")
 
 
 def _validate(settings: CASettings) -> None:

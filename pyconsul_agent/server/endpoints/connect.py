@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 CONNECT_DISABLED = "Connect must be enabled in order to use this endpoint"
 NO_CA_CONFIG = "no cluster ca config setup"
-NO_INTERMEDIATES = "signing the CA of a secondary datacenter is not supported by this version"
 
 
 def _enabled(ca: CADuty | None) -> CADuty:
@@ -135,12 +134,13 @@ class ConnectCA:
         """A leaf certificate for a service or an agent that the caller may write."""
         ca = _enabled(self._ca)
         await ca.ensure()
-        return await ca.authority.sign(request.csr, who.authorizer)
+        return await ca.signing.leaf(request.csr, who)
 
     async def sign_intermediate(self, request: CASignRequest) -> str:
-        """Refused."""
-        _enabled(self._ca)
-        raise RPCError(NO_INTERMEDIATES)
+        """The certificate of a secondary datacenter's CA."""
+        ca = _enabled(self._ca)
+        await ca.ensure()
+        return await ca.signing.intermediate(request.csr)
 
 
 def _public(root: CARoot) -> CARoot:

@@ -1,0 +1,133 @@
+"""The provider `consul`: keys in the replicated state, certificates made by the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+
+from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Env, Worker
+from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, ca_name, check_ca, leaf_name
+from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
+from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
+from pyconsul_agent.server.ca.settings import CASettings
+from pyconsul_agent.server.ca.tables import CATables
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, seconds
+from pyconsul_agent.structs.connect_ca import CARoot
+
+CROSS_SIGNED_S = 7 * 24 * 3600
+
+Signer = tuple[issuing.Key, x509.Certificate]
+
+
+class BuiltinProvider:
+    """Implements `Provider`. `worker` makes and loads keys: RSA takes too long for the loop and the shared thread."""
+
+    root_signs_leaves = True
+
+    def __init__(self, settings: CASettings, tables: CATables, env: Env, worker: Worker) -> None:
+        self.settings = settings
+        self._tables = tables
+        self._clock = env.clock
+        self._uuid = env.uuid
+        self._worker = worker
+        self._pacer = Pacer()
+        self._loading = asyncio.Lock()
+        self._loaded: tuple[CARoot, Signer] | None = None
+
+    async def root(self, trust_domain: str) -> KeyPair:
+        given = self.settings
+        key = await (
+            self._worker(lambda: issuing.load_key(given.private_key)) if given.private_key else self._new_key()
+        )
+        if given.root_cert:
+            return KeyPair(issuing.certificate_pem(_fitting(key, given.root_cert, "root")), issuing.key_pem(key))
+        template = issuing.Template(
+            serial=await self._tables.next_serial(),
+            subject=issuing.common_name(ca_name("consul", trust_domain, self._uuid(), is_root=True)),
+            public_key=key.public_key(),
+            validity=self._validity(seconds(given.root_ttl)),
+            ca=True,
+            names=[x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")],
+        )
+        return KeyPair(issuing.issue(template, key), issuing.key_pem(key))
+
+    async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
+        key, name = await self._new_key(), ca_name("consul", trust_domain, self._uuid(), is_root=False)
+        signed = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
+        return KeyPair(issuing.certificate_pem(_fitting(key, signed, "intermediate")), issuing.key_pem(key))
+
+    async def can_sign(self, root: CARoot) -> bool:
+        try:
+            await self._signer(root)
+        except ValueError:
+            return False
+        return True
+
+    async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
+        signer, serial = await self._signer(root), await self._tables.next_serial()
+        await self._pacer.turn()  # one commit answers many requests
+        template = issuing.Template(
+            serial=serial,
+            subject=issuing.common_name(leaf_name(request.identity)),
+            public_key=request.public_key,
+            validity=self._validity(seconds(self.settings.leaf_ttl)),
+            names=[*request.hosts, x509.UniformResourceIdentifier(request.identity.uri)],
+            purposes=[ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH],
+            key_agreement=True,
+        )
+        return issuing.issue(template, *signer)
+
+    async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
+        key, signer = intermediate_key(csr, trust_domain), await self._signer(root)
+        template = issuing.Template(
+            serial=await self._tables.next_serial(),
+            subject=issuing.common_name(ca_name("consul", trust_domain, self._uuid(), is_root=False)),
+            public_key=key,
+            validity=self._validity(seconds(self.settings.intermediate_ttl)),
+            ca=True,
+            path_length=0,
+            names=[x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")],
+        )
+        return issuing.issue(template, *signer)
+
+    async def cross_sign(self, root: CARoot, successor: str) -> str:
+        signer, serial = await self._signer(root), await self._tables.next_serial()
+        return issuing.cross_sign(issuing.load_certificate(successor), serial, self._validity(CROSS_SIGNED_S), *signer)
+
+    async def refresh(self) -> None:
+        """It has no credentials."""
+
+    async def _signer(self, root: CARoot) -> Signer:
+        row = self._tables.key_of(root)
+        if row is None:
+            raise ValueError("the key of the active root is not in the state")
+        role = "intermediate" if row.intermediate_cert else "root"
+        async with self._loading:
+            if self._loaded is None or self._loaded[0] is not root:
+                key = await self._worker(lambda: issuing.load_key(row.private_key))
+                self._loaded = root, (key, _fitting(key, row.intermediate_cert or row.root_cert, role))
+            key, certificate = self._loaded[1]
+        check_ca(certificate, role, self._now())
+        return key, certificate
+
+    async def _new_key(self) -> issuing.Key:
+        return await self._worker(lambda: issuing.make_key(*self.settings.key_kind))
+
+    def _validity(self, span_s: float) -> tuple[datetime, datetime]:
+        begin = self._now() - CLOCK_SKEW_S
+        return datetime.fromtimestamp(begin, UTC), datetime.fromtimestamp(begin + int(span_s), UTC)
+
+    def _now(self) -> int:
+        return self._clock.wall_ns() // NANOSECONDS_PER_SECOND
+
+
+def _fitting(key: issuing.Key, text: str, role: str) -> x509.Certificate:
+    certificate = issuing.load_certificate(text)
+    if key.public_key() != certificate.public_key():
+        raise ValueError(f"the private key is not that of the {role} certificate")
+    return certificate

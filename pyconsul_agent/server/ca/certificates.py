@@ -1,0 +1,135 @@
+"""The CA's certificates, whoever made them: their names, their checks, the rows that describe them.
+
+Texts are PEM, times are whole seconds since 1970, bad input raises ValueError.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from datetime import datetime
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.connect_ca import CARoot, IssuedCert
+from pyconsul_agent.wire.spiffe import Identity
+
+CLOCK_SKEW_S = 60
+COMMON_NAME_MAX = 64
+RSA_BITS_MIN = 2048
+
+
+def leaf_name(identity: Identity) -> str:
+    """The common name of a leaf."""
+    suffix = f".{'agnt' if identity.is_agent else 'svc.default'}.{identity.trust_domain[:8]}.consul"
+    return re.sub("[^a-z0-9]", "", identity.name.lower())[: COMMON_NAME_MAX - len(suffix)] + suffix
+
+
+def ca_name(provider: str, trust_domain: str, uuid: str, *, is_root: bool) -> str:
+    """The common name of a CA; `uuid` tells it from earlier ones."""
+    return f"{'pri' if is_root else 'sec'}-{uuid[:8]}.{provider}.ca.{trust_domain[:8]}.consul"
+
+
+def refuse_weak(key: CertificatePublicKeyTypes) -> None:
+    """Short RSA keys."""
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
+        raise ValueError(f"an RSA key must have at least {RSA_BITS_MIN} bits")
+
+
+def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
+    """It must be able to sign certificates now."""
+    constraints = issuing.extension(certificate, x509.BasicConstraints)
+    usage = issuing.extension(certificate, x509.KeyUsage)
+    if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
+        raise ValueError(f"the {role} certificate is not that of a CA")
+    if certificate.not_valid_after_utc.timestamp() <= now:
+        raise ValueError(f"the {role} certificate has expired")
+    if certificate.not_valid_before_utc.timestamp() > now + CLOCK_SKEW_S:
+        raise ValueError(f"the {role} certificate is not valid yet")
+
+
+def check_intermediate(text: str, root: CARoot, now: int) -> None:
+    """What it signs must be valid under `root`."""
+    certificate, parent = issuing.load_certificate(text), issuing.load_certificate(root.root_cert)
+    check_ca(certificate, "intermediate", now)
+    constraints = issuing.extension(parent, x509.BasicConstraints)
+    if constraints is not None and constraints.path_length == 0:
+        raise ValueError("the root certificate has a path length of 0, which allows no CA below it")
+    try:
+        certificate.verify_directly_issued_by(parent)
+    except (InvalidSignature, *issuing.MALFORMED):
+        raise ValueError("the intermediate certificate is not signed by the active root") from None
+
+
+def key_id(text: str) -> str:
+    """As `SigningKeyID` has it."""
+    return issuing.key_id(issuing.load_certificate(text)).hex(":")
+
+
+def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
+    """The row of an active root that signs by itself."""
+    root = issuing.load_certificate(text)
+    key = root.public_key()
+    check_ca(root, "root", now)
+    refuse_weak(key)
+    if not isinstance(key, rsa.RSAPublicKey | ec.EllipticCurvePublicKey):
+        raise ValueError("the key of the root certificate must be either 'ec' or 'rsa'")
+    return CARoot(
+        id=root.fingerprint(hashes.SHA1()).hex(":"),  # noqa: S303 - a name, as Consul forms it
+        name=f"{provider.title()} CA Primary Cert",
+        serial_number=root.serial_number % 2**64,
+        signing_key_id=key_id(text),
+        external_trust_domain=cluster_id,
+        not_before=_instant(root.not_valid_before_utc),
+        not_after=_instant(root.not_valid_after_utc),
+        root_cert=issuing.certificate_pem(root),
+        active=True,
+        private_key_type="rsa" if isinstance(key, rsa.RSAPublicKey) else "ec",
+        private_key_bits=key.key_size,
+    )
+
+
+def signing_with(root: CARoot, intermediate: str) -> CARoot:
+    """The row once `intermediate` signs leaves; empty: the root itself. Of the others only cross-signed roots stay."""
+    own = key_id(root.root_cert)
+    chain = [text for text in root.intermediate_certs or () if key_id(text) == own]
+    if intermediate:
+        chain.append(f"{intermediate.strip()}\n")
+    return replace(root, intermediate_certs=tuple(chain) or None, signing_key_id=key_id(intermediate or root.root_cert))
+
+
+def intermediate_is_due(root: CARoot, now: int) -> bool:
+    """Whether the intermediate that signs leaves is missing, or past half of its life."""
+    for text in reversed(root.intermediate_certs or ()):
+        if key_id(text) == root.signing_key_id:
+            found = issuing.load_certificate(text)
+            return 2 * now >= found.not_valid_before_utc.timestamp() + found.not_valid_after_utc.timestamp()
+    return True
+
+
+def issued(text: str, identity: Identity, root: CARoot, index: int) -> IssuedCert:
+    """A leaf as callers get it: followed by the intermediates, the nearest first."""
+    leaf = x509.load_pem_x509_certificate(text.encode())
+    serial = leaf.serial_number
+    return IssuedCert(
+        serial_number=serial.to_bytes((serial.bit_length() + 7) // 8, "big").hex(":"),
+        cert_pem="".join(f"{pem.strip()}\n" for pem in (text, *reversed(root.intermediate_certs or ()))),
+        service="" if identity.is_agent else identity.name,
+        service_uri="" if identity.is_agent else identity.uri,
+        agent=identity.name if identity.is_agent else "",
+        agent_uri=identity.uri if identity.is_agent else "",
+        valid_after=_instant(leaf.not_valid_before_utc),
+        valid_before=_instant(leaf.not_valid_after_utc),
+        create_index=index,
+        modify_index=index,
+    )
+
+
+def _instant(when: datetime) -> GoTime:
+    return GoTime(int(when.timestamp()))

@@ -1,0 +1,73 @@
+"""Certificate signing requests: what is taken from them, and what is refused. Bad input raises ValueError."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.server.ca.certificates import refuse_weak
+from pyconsul_agent.wire.gotypes import quote
+from pyconsul_agent.wire.spiffe import Identity, parse_identity
+
+CSR_BYTES_MAX = 64 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class SigningRequest:
+    """All that is taken from a CSR: its subject and other extensions never reach a certificate."""
+
+    identity: Identity
+    public_key: CertificatePublicKeyTypes
+    hosts: tuple[x509.DNSName | x509.IPAddress, ...]
+    pem: str
+
+
+def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest:
+    """A CSR for a leaf. `server_name` gives the name that the servers of a datacenter are known by."""
+    uri, key, names = _read(text)
+    hosts = tuple(name for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
+    if len(hosts) + 1 != len(names):
+        raise ValueError("CSR SAN may only contain a URI, DNS names and IP addresses")
+    for host in (str(each.value) for each in hosts):
+        if not re.fullmatch(r"(\*\.)?[A-Za-z0-9_.:-]+", host):
+            raise ValueError(f"CSR SAN contains an invalid name: {quote(host)}")
+        # compat: agents with auto_encrypt trust this CA, and would take the holder of such a name for a server.
+        first, _, rest = host.lower().rstrip(".").partition(".")
+        second = rest.partition(".")[0]
+        fits = first == "server" or (first == "*" and second != "ingress")
+        if fits and f"server.{rest}" == server_name(second).lower():
+            raise ValueError(f"CSR SAN contains a name that is reserved for servers: {host}")
+    return SigningRequest(parse_identity(uri), key, hosts, text)
+
+
+def intermediate_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:
+    """The key in a CSR for an intermediate CA of this trust domain."""
+    uri, key, _ = _read(text)
+    if uri.lower() != f"spiffe://{trust_domain}":
+        raise ValueError(f"the CSR of an intermediate must be for spiffe://{trust_domain}, not for {uri}")
+    return key
+
+
+def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralName]]:
+    """The only URI, the key and all names of a CSR that is signed by its own key."""
+    if len(text) > CSR_BYTES_MAX:
+        raise ValueError(f"CSR is longer than {CSR_BYTES_MAX} bytes")
+    data = issuing.pem_bytes(text)
+    try:
+        csr = x509.load_pem_x509_csr(data)
+        names = list(issuing.extension(csr, x509.SubjectAlternativeName) or ())
+        key, signed = csr.public_key(), csr.is_signature_valid
+    except issuing.MALFORMED:
+        raise ValueError("CSR is malformed") from None
+    if not signed:
+        raise ValueError("CSR has an invalid signature")
+    refuse_weak(key)
+    uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
+    if len(uris) != 1:
+        raise ValueError(f"CSR SAN contains an invalid number of URIs: {len(uris)}")
+    return uris[0], key, names

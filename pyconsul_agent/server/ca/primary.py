@@ -1,0 +1,43 @@
+"""The CA of the primary datacenter, as the leader of another one calls it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.structs.base import duration
+from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots
+from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN_INTERMEDIATE
+from pyconsul_agent.structs.requests import DCSpecificRequest
+
+
+class PrimaryCA:
+    """`token` gives the replication token. Methods raise RPCError."""
+
+    def __init__(self, remote: Remote, datacenter: str, token: Callable[[], str]) -> None:
+        self._remote = remote
+        self._datacenter = datacenter
+        self._token = token
+
+    async def roots(self, index: int = 0, wait_s: float = 0.0) -> IndexedCARoots:
+        """Its roots, of which one is active; with `index` a blocking query."""
+        asked = DCSpecificRequest(datacenter=self._datacenter, min_query_index=index, max_query_time=duration(wait_s))
+        try:
+            found = await self._remote(CONNECT_CA_ROOTS, asked)
+        except RPCError as error:
+            raise RPCError(f"cannot read the CA roots of the primary datacenter {self._datacenter}: {error}") from None
+        if not any(root.active for root in found.roots or ()):
+            raise RPCError(f"the primary datacenter {self._datacenter} has no active CA root")
+        return found
+
+    async def sign(self, csr: str) -> str:
+        """An intermediate certificate."""
+        request = CASignRequest(datacenter=self._datacenter, token=self._token(), csr=csr)
+        try:
+            return await self._remote(CONNECT_CA_SIGN_INTERMEDIATE, request)
+        except RPCError as error:
+            reason = str(error)
+            if "Permission denied" in reason or "ACL not found" in reason:  # callers would think of their own token
+                reason = "the replication token needs operator:write"
+            raise RPCError(f"the primary datacenter did not sign an intermediate certificate: {reason}") from None

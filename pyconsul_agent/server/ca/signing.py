@@ -1,0 +1,83 @@
+"""Requests for certificates on the leader: who may have which, and how many at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
+from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.server.ca.authority import Authority
+from pyconsul_agent.server.ca.certificates import check_intermediate, issued
+from pyconsul_agent.server.ca.csr import SigningRequest, read_request
+from pyconsul_agent.server.ca.limits import SigningLimiter
+from pyconsul_agent.server.ca.tables import CATables
+from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.structs.connect_ca import CARoot, IssuedCert, trust_domain
+
+
+class Signing:
+    """`server_name` gives the name in the certificates of a datacenter's servers. Methods raise RPCError."""
+
+    def __init__(
+        self, authority: Authority, tables: CATables, config: ServerConfig, server_name: Callable[[str], str]
+    ) -> None:
+        self._authority = authority
+        self._tables = tables
+        self._datacenter = config.datacenter
+        self._is_primary = config.is_primary
+        self._server_name = server_name
+        self._limiter = SigningLimiter()
+        self._pacer = Pacer()
+
+    async def leaf(self, csr: str, who: ResolvedToken) -> IssuedCert:
+        """The certificate of a service or an agent."""
+        await self._pacer.turn()
+        config, _, provider = self._authority.active()
+        try:
+            request = self._admitted(read_request(csr, self._server_name), who, trust_domain(config.cluster_id))
+            async with self._limiter.turn(provider.settings.max_per_second, provider.settings.max_concurrent):
+                root, leaf = await self._signed(request)
+        except ValueError as error:
+            raise RPCError(str(error)) from None
+        index = await self._tables.count_leaf(self._datacenter)
+        await self._pacer.turn()
+        return issued(leaf, request.identity, root, index)
+
+    async def intermediate(self, csr: str) -> str:
+        """The certificate of another datacenter's CA."""
+        if not self._is_primary:
+            raise RPCError("not the primary datacenter")
+        config, root, provider = self._authority.active()
+        try:
+            signed = await provider.sign_intermediate(root, trust_domain(config.cluster_id), csr)
+            check_intermediate(signed, root, self._authority.now())
+        except ValueError as error:
+            raise RPCError(str(error)) from None
+        return signed
+
+    async def _signed(self, request: SigningRequest) -> tuple[CARoot, str]:
+        """Vault has a new key a moment before the tables say so: what fails during a change is done again."""
+        while True:
+            _, root, provider = self._authority.active()
+            try:
+                return root, await provider.sign_leaf(root, request)
+            except ValueError:
+                await self._authority.settled()
+                if self._tables.active_root() is root:
+                    raise
+
+    def _admitted(self, request: SigningRequest, who: ResolvedToken, domain: str) -> SigningRequest:
+        """An agent asks before it can know the trust domain, so its own is replaced."""
+        named, rights = request.identity, who.authorizer
+        if not (rights.node_write(named.name) if named.is_agent else rights.service_write(named.name)):
+            raise PermissionDenied
+        # compat: 1.10 never checks an agent's datacenter. With ACLs it matters: rights here say nothing of nodes there.
+        if named.datacenter != self._datacenter and not (named.is_agent and who is UNRESTRICTED):
+            raise RPCError(
+                f"SPIFFE ID in CSR from a different datacenter: {named.datacenter}, we are {self._datacenter}"
+            )
+        if named.trust_domain != domain and not named.is_agent:
+            raise RPCError(f"SPIFFE ID in CSR from a different trust domain: {named.trust_domain}, we are {domain}")
+        return replace(request, identity=named._replace(trust_domain=domain))

@@ -1,0 +1,99 @@
+"""The CA's replicated tables as a leader reads and changes them.
+
+They are the only truth, so a new leader, or a restored snapshot, needs no hand-over. A key is committed before the root
+that needs it, and deleted only after that root no longer does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from pyconsul_agent.errors import RaftError, RPCError
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.state import connect_ca
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CALeafRequest, CARequest, CARoot
+
+CHANGED = "the CA was changed meanwhile, try again"
+
+
+class CATables:
+    """Writes raise RPCError."""
+
+    def __init__(self, store: Store, proposer: Proposer) -> None:
+        self._store = store
+        self._proposer = proposer
+
+    def config(self) -> CAConfiguration | None:
+        """The stored configuration."""
+        return connect_ca.config(self._store, WatchSet())[1]
+
+    def roots(self) -> tuple[int, list[CARoot]]:
+        """Their index, and all of them."""
+        return connect_ca.roots(self._store, WatchSet())
+
+    def active_root(self) -> CARoot | None:
+        """None while there is no CA."""
+        return connect_ca.active_root(self._store)
+
+    def active(self) -> tuple[CAConfiguration, CARoot]:
+        """Raises RPCError while there is no CA."""
+        config, root = self.config(), self.active_root()
+        if config is None or root is None:
+            raise RPCError("CA is uninitialized and unable to sign certificates yet: no root certificate")
+        return config, root
+
+    def key_of(self, root: CARoot) -> CAConsulProviderState | None:
+        """Found by the certificates: versions of Consul differ in how they name the row."""
+        chain = {"", *(text.strip() for text in root.intermediate_certs or ())}
+        for row in self._store.tables.ca_provider.scan():
+            if row.root_cert.strip() == root.root_cert.strip() and row.intermediate_cert.strip() in chain:
+                return row
+        return None
+
+    async def next_serial(self) -> int:
+        """A serial number that no certificate has."""
+        return int(await self.apply(CARequest(op="increment-provider-serial")))
+
+    async def count_leaf(self, datacenter: str) -> int:
+        """The index of a new leaf."""
+        request = CALeafRequest(op="increment-index", datacenter=datacenter)
+        return int(await propose(self._proposer, CommandType.CONNECT_CA_LEAF, request))
+
+    async def exchange(
+        self, index: int, roots: Sequence[CARoot], config: CAConfiguration, key: CAConsulProviderState
+    ) -> None:
+        """Replace roots, configuration and key (which may be empty), unless they have changed since they were read."""
+        await self.barrier()  # another server may have led while the key was made
+        if self.roots()[0] != index or (self.config() or CAConfiguration()).modify_index != config.modify_index:
+            raise RPCError(CHANGED)
+        obsolete = {row.id for row in self._store.tables.ca_provider.scan()}
+        # Generated keys share one ID: the new one waits in a row of its own while the old one may still be needed.
+        first_id = f"pending-{index}" if key.id in obsolete else key.id
+        if key.private_key:
+            await self.apply(CARequest(op="set-provider-state", provider_state=replace(key, id=first_id)))
+            obsolete = (obsolete | {first_id}) - {key.id}
+        await self.apply(CARequest(op="set-roots-config", index=index, roots=tuple(roots), config=config))
+        if key.private_key and first_id != key.id:
+            await self.apply(CARequest(op="set-provider-state", provider_state=key))
+        for row_id in sorted(obsolete):
+            await self.apply(CARequest(op="delete-provider-state", provider_state=CAConsulProviderState(id=row_id)))
+
+    async def apply(self, request: CARequest) -> Any:
+        """Commit one command."""
+        result = await propose(self._proposer, CommandType.CONNECT_CA, request)
+        if result is False:
+            raise RPCError(CHANGED)
+        return result
+
+    async def barrier(self) -> None:
+        """Return when the tables have all that earlier leaders committed."""
+        try:
+            await self._proposer.barrier()
+        except RaftError as error:
+            raise RPCError(str(error)) from error

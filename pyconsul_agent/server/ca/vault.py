@@ -1,0 +1,124 @@
+"""The provider `vault`: root and intermediate are two PKI mounts of Vault, and no key leaves it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cryptography import x509
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, ca_name, key_id, leaf_name
+from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
+from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
+from pyconsul_agent.server.ca.settings import CASettings
+from pyconsul_agent.server.ca.vault_api import VaultAPI
+from pyconsul_agent.structs.base import Duration, seconds
+from pyconsul_agent.structs.connect_ca import CARoot
+
+ROLE = "pyconsul-leaf"
+"""Not Consul's `leaf-cert`: this one takes nothing but the key from a CSR."""
+NO_ISSUER, NO_MOUNT = 400, 404
+
+
+class VaultProvider:
+    """Implements `Provider`. Mounts and a root that exist are used; what is missing is created."""
+
+    root_signs_leaves = False
+
+    def __init__(self, settings: CASettings, api: VaultAPI, uuid: Callable[[], str], *, is_primary: bool) -> None:
+        self.settings = settings
+        self._api = api
+        self._uuid = uuid
+        self._is_primary = is_primary
+        self._root, self._intermediate = settings.root_path.strip("/"), settings.intermediate_path.strip("/")
+        self._has_role = False
+
+    async def root(self, trust_domain: str) -> KeyPair:
+        if found := await self._mount(self._root, self.settings.root_ttl):
+            return KeyPair(found)
+        fields = self._names(trust_domain, is_root=True) | self._key_kind() | {"ttl": _ttl(self.settings.root_ttl)}
+        return KeyPair(await self._api.pem(f"{self._root}/root/generate/internal", "certificate", **fields))
+
+    async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
+        mount = self._intermediate
+        await self._mount(mount, self.settings.intermediate_ttl)
+        await self._write_role()
+        fields = self._names(trust_domain, is_root=False) | self._key_kind()
+        signed = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
+        answer = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed)
+        match answer.get("imported_issuers"):
+            case [issuer, *_]:  # since Vault 1.11 a mount has many, and goes on signing with its first
+                await self._api.write(f"{mount}/config/issuers", default=issuer)
+        return KeyPair(signed)
+
+    async def can_sign(self, root: CARoot) -> bool:
+        if self._is_primary and not await self._holds(self._root, key_id(root.root_cert)):
+            return False
+        if not await self._holds(self._intermediate, root.signing_key_id):
+            return False
+        if not self._has_role:
+            await self._write_role()  # certificates are public: this is what shows that the token is good
+        return True
+
+    async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
+        if not self._has_role:
+            await self._write_role()
+        leaf = await self._api.pem(
+            f"{self._intermediate}/sign/{ROLE}",
+            "certificate",
+            csr=request.pem,
+            common_name=leaf_name(request.identity),
+            exclude_cn_from_sans=True,
+            uri_sans=[request.identity.uri],
+            alt_names=",".join(host.value for host in request.hosts if isinstance(host, x509.DNSName)),
+            ip_sans=[str(host.value) for host in request.hosts if isinstance(host, x509.IPAddress)],
+            ttl=_ttl(self.settings.leaf_ttl),
+        )
+        if issuing.authority_key_id(leaf).hex(":") != root.signing_key_id:
+            raise ValueError(
+                f"Vault signs with an unknown intermediate: does another datacenter use {self._intermediate}?"
+            )
+        return leaf
+
+    async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
+        intermediate_key(csr, trust_domain)
+        fields = self._names(trust_domain, is_root=False) | {"ttl": _ttl(self.settings.intermediate_ttl)}
+        path = f"{self._root}/root/sign-intermediate"
+        return await self._api.pem(path, "certificate", csr=csr, max_path_length=0, **fields)
+
+    async def cross_sign(self, root: CARoot, successor: str) -> str:
+        return await self._api.pem(f"{self._root}/root/sign-self-issued", "certificate", certificate=successor)
+
+    async def refresh(self) -> None:
+        await self._api.refresh()
+
+    async def _holds(self, mount: str, wanted_key_id: str) -> bool:
+        _, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
+        return bool(found) and key_id(found) == wanted_key_id
+
+    async def _mount(self, mount: str, ttl: Duration) -> str:
+        """Create it if it is missing; its certificate, if it has one."""
+        status, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
+        if status == NO_MOUNT:
+            await self._api.write(f"sys/mounts/{mount}", type="pki", config={"max_lease_ttl": _ttl(ttl)})
+        return found
+
+    async def _write_role(self) -> None:
+        await self._api.write(
+            f"{self._intermediate}/roles/{ROLE}",
+            allow_any_name=True, enforce_hostnames=False, allowed_uri_sans="spiffe://*", key_type="any", no_store=True,
+            use_csr_common_name=False, use_csr_sans=False, not_before_duration=f"{CLOCK_SKEW_S}s",
+        )  # fmt: skip
+        self._has_role = True
+
+    def _names(self, trust_domain: str, *, is_root: bool) -> dict[str, object]:
+        name = ca_name("vault", trust_domain, self._uuid(), is_root=is_root)
+        return {"common_name": name, "exclude_cn_from_sans": True, "uri_sans": [f"spiffe://{trust_domain}"]}
+
+    def _key_kind(self) -> dict[str, object]:
+        kind, bits = self.settings.key_kind
+        return {"key_type": kind, "key_bits": bits}
+
+
+def _ttl(span: Duration) -> str:
+    return f"{int(seconds(span))}s"
