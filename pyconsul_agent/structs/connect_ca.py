@@ -10,6 +10,8 @@ from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 
 NOT_INITIALIZED = "CA has not finished initializing"
 RATE_LIMITED = "Rate limit reached, try again later"
+SEALED_ID = "pyconsul-sealed-v1"
+"""The provider state in which an archive of `snapshot save` holds the CA, encrypted."""
 
 
 def trust_domain(cluster_id: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -133,8 +133,17 @@ def _plain(value: Any, name: str, binary: frozenset[str]) -> Any:
     return text if name not in binary and text.encode() == value else base64.b64encode(value).decode()
 
 
-def _records(stream: Iterable[bytes]) -> Iterator[tuple[int, Any, int]]:
-    """(type, value, offset of its end) of each record, the header left out."""
+def spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:
+    """(type, value, offsets of its bytes) of the records of some types. Raises DecodeError."""
+    begin = 0
+    for kind, value, end in _records(stream, header=True):
+        if kind in kinds:
+            yield kind, value, range(begin, end)
+        begin = end
+
+
+def _records(stream: Iterable[bytes], *, header: bool = False) -> Iterator[tuple[int, Any, int]]:
+    """(type, value, offset of its end) of each record, with `header` also of that, as type -1."""
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=RECORD_BYTES_MAX)
     kind: int | None = -1
     for piece in stream:
@@ -147,7 +156,7 @@ def _records(stream: Iterable[bytes]) -> Iterator[tuple[int, Any, int]]:
                         break
                     kind = byte[0]
                 value = unpacker.unpack()
-                if kind >= 0:
+                if kind >= 0 or header:
                     yield kind, value, unpacker.tell()
                 kind = None
         except msgpack.OutOfData:

@@ -6,12 +6,14 @@ import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import IO
 from urllib.parse import quote
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.sealed_ca import ArchivedCA, new_key_text, read_key
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Counted, Progress
 from pyconsul_agent.errors import DecodeError, naming
@@ -22,6 +24,12 @@ from pyconsul_agent.wire.snapshot_records import Census, Count, census, document
 
 PIECE_BYTES = 64 * 1024
 NAME_PARTS = ("version", "dc", "node", "status")
+SHARED_KEY_NAME = "consul-ca.key"
+CA_KEY_FILE = Flag(
+    "ca-key-file", "string", f"File with the key that encrypts Connect's CA in archives; saving creates it if it is "
+    f"missing. Default: {SHARED_KEY_NAME} beside the archive.", shown="path",
+)  # fmt: skip
+CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
 
 
 def run_save(context: Context, arguments: Sequence[str]) -> int:
@@ -84,6 +92,12 @@ def _verified(context: Context, unverified: str, path: str, index: str) -> int:
         return context.complain(f"Error opening snapshot file for verify: {_words(error)}")
     except DecodeError as error:
         return context.complain(f"Error verifying snapshot file: {error}")
+    if not context.on("ca-in-clear"):
+        try:
+            _seal(context, unverified)
+        except (OSError, ValueError, DecodeError) as error:
+            reason = _words(error) if isinstance(error, OSError) else error
+            return context.complain(f"Error encrypting the key of Connect's CA (-ca-in-clear skips that): {reason}")
     try:
         os.replace(unverified, path)
         _sync_directory(path)
@@ -102,10 +116,15 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
         file = open(path, "rb")  # noqa: SIM115 -- closed below
     except OSError as error:
         return context.complain(f"Error opening snapshot file: {_words(error)}")
-    with file:
+    with file, ExitStack() as temporary:
         try:
-            with Progress(context.err, "Sending", os.fstat(file.fileno()).st_size) as progress:
-                context.api().upload("/v1/snapshot", Counted(file, progress)).expect_ok()
+            sent = _unsealed(context, file, path, temporary)
+        except (OSError, ValueError) as error:
+            reason = _words(error) if isinstance(error, OSError) else error
+            return context.complain(f"Error decrypting Connect's CA with {_key_path(context, path)}: {reason}")
+        try:
+            with Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress:
+                context.api().upload("/v1/snapshot", Counted(sent, progress)).expect_ok()
         except APIError as error:
             return context.complain(f"Error restoring snapshot: {error}")
     context.say("Restored snapshot")
@@ -160,6 +179,69 @@ def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> in
         return context.complain(f"Error outputting enhanced snapshot data: Unknown format: {style}")
     context.say(_pretty(meta, found) if style == "pretty" else _json(meta, found))
     return 0
+
+
+# --- the key of Connect's CA -----------------------------------------------------------------------------------
+
+
+def _key_path(context: Context, archive: str) -> str:
+    return context.text("ca-key-file") or os.path.join(os.path.dirname(archive), SHARED_KEY_NAME)
+
+
+def _seal(context: Context, path: str) -> None:
+    """Write an archive again if it holds the CA's key. Raises OSError, ValueError, DecodeError."""
+    key_path = _key_path(context, path)
+    with open(path, "rb") as file:
+        found = ArchivedCA(file)
+        if not found.has_clear_key:
+            return
+        if _create_key(key_path):
+            context.err.write(f"Created {key_path}: Connect's CA is restored only with it. Keep a copy elsewhere.\n")
+        os.remove(path)
+        with Progress(context.err, "Encrypting", 0) as progress:
+            _write(path, found.sealed(read_key(key_path)), progress)
+    meta_of(path)
+
+
+def _create_key(path: str) -> bool:
+    """Whether it was missing. One that exists is never replaced: older archives need it. Raises OSError."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        return False
+    try:
+        with naming(path), open(descriptor, "wb") as file:
+            file.write(new_key_text())
+            file.flush()
+            os.fsync(descriptor)
+    except OSError:
+        os.remove(path)
+        raise
+    _sync_directory(path)
+    return True
+
+
+def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack) -> IO[bytes]:
+    """What to send for an archive, at its start. Raises OSError, ValueError."""
+    if not file.seekable():
+        piped, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        file.writelines(_pieces(piped))
+    try:
+        found = ArchivedCA(file)
+    except DecodeError:
+        found = None  # the server refuses it, and says why
+    if found is not None and found.is_sealed:
+        key_path = _key_path(context, path)
+        if context.text("ca-key-file") or os.path.exists(key_path):
+            file = temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+            file.writelines(found.opened(read_key(key_path)))
+        else:
+            context.err.write(
+                f"Warning: {key_path} is missing, so Connect's CA gets a new root (in a secondary datacenter: a new "
+                "intermediate). To get the saved one back, restore again with -ca-key-file.\n"
+            )
+    file.seek(0)
+    return file
 
 
 # --- files -----------------------------------------------------------------------------------------------------
@@ -275,13 +357,18 @@ SAVE = Command(
     "Asks the leader for the state of all servers and saves it in FILE, which is written beside its name, read back "
     "and checked first. With -stale any server answers, as it does when there is no leader.",
     run_save,
-    (Flag("append-filename", "string", "What to add to the name, separated by commas: version, dc, node, status."),),
+    (
+        Flag("append-filename", "string", "What to add to the name, separated by commas: version, dc, node, status."),
+        CA_IN_CLEAR,
+        CA_KEY_FILE,
+    ),
     groups="CS",
 )
 RESTORE = Command(
     "consul snapshot restore [options] FILE",
     "Replaces the state of all servers by that in FILE. What was written since it was saved is lost.",
     run_restore,
+    (CA_KEY_FILE,),
     groups="CS",
 )
 DECODE = Command(

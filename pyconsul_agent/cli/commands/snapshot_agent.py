@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.snapshot import meta_of, run_restore, save_to
+from pyconsul_agent.cli.commands.snapshot import CA_IN_CLEAR, CA_KEY_FILE, meta_of, run_restore, save_to
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import DecodeError
@@ -144,6 +144,8 @@ SNAPSHOT_AGENT = Command(
     "until it is stopped.",
     run,
     (
+        CA_IN_CLEAR,
+        CA_KEY_FILE,
         Flag("interval", "duration", "Time between two snapshots; 0 saves one and ends.", "1h0m0s"),
         Flag("local-path", "string", "Folder of the archives.", ".", shown="path"),
         Flag("retain", "int", "How many archives to keep.", 30),

@@ -74,6 +74,8 @@ class Authority:
             await self._tables.barrier()
             if self._tables.active_root() is not None:
                 return
+            if self._tables.is_sealed():
+                self._log.warn("A snapshot was restored without its CA key file: the CA gets a new key")
             try:
                 config = self._tables.config() or await self._worker(self._initial)
                 await self._replace(config)

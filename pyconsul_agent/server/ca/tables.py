@@ -17,7 +17,14 @@ from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CALeafRequest, CARequest, CARoot
+from pyconsul_agent.structs.connect_ca import (
+    SEALED_ID,
+    CAConfiguration,
+    CAConsulProviderState,
+    CALeafRequest,
+    CARequest,
+    CARoot,
+)
 
 CHANGED = "the CA was changed meanwhile, try again"
 
@@ -55,6 +62,10 @@ class CATables:
             if row.root_cert.strip() == root.root_cert.strip() and row.intermediate_cert.strip() in chain:
                 return row
         return None
+
+    def is_sealed(self) -> bool:
+        """Whether an archive was restored with its CA still encrypted."""
+        return any(row.id == SEALED_ID for row in self._store.tables.ca_provider.scan())
 
     async def next_serial(self) -> int:
         """A serial number that no certificate has."""

@@ -1,0 +1,119 @@
+"""Encrypts Connect's CA inside a snapshot archive, and decrypts it (docs/protocol/snapshot.md#the-sealed-ca).
+
+Functions raise OSError, DecodeError for a damaged archive, and ValueError for a wrong key.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import IO, Any
+
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.connect_ca import SEALED_ID, CAConfiguration, CAConsulProviderState
+from pyconsul_agent.structs.raft import SnapshotMeta
+from pyconsul_agent.wire.msgpack import build, encode
+from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
+from pyconsul_agent.wire.snapshot_records import spans
+
+KEY_BYTES, NONCE_BYTES = 32, 12
+KEY_FILE_BYTES_MAX = 1024
+PIECE_BYTES = 16 * 1024
+OF_CA = (CommandType.CONNECT_CA, CommandType.CONNECT_CA_PROVIDER, CommandType.CONNECT_CA_CONFIG)
+
+
+def new_key_text() -> bytes:
+    """The content of a key file: what `keygen` prints."""
+    return base64.b64encode(os.urandom(KEY_BYTES)) + b"\n"
+
+
+def read_key(path: str) -> bytes:
+    """The key in a key file."""
+    with open(path, "rb") as file:
+        text = file.read(KEY_FILE_BYTES_MAX).strip()
+    try:
+        key = base64.b64decode(text, validate=True)
+    except ValueError:
+        key = b""
+    if len(key) != KEY_BYTES:
+        raise ValueError(f"{path} does not hold {KEY_BYTES} bytes in base64")
+    return key
+
+
+class ArchivedCA:
+    """The CA's records in an archive. The file is read several times, and never held in memory."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._meta: SnapshotMeta
+        self._records: list[tuple[int, Any, range]] = list(spans(self._state(), OF_CA))
+        self._configs = [build(CAConfiguration, each) for each in self._values(CommandType.CONNECT_CA_CONFIG)]
+        rows = [build(CAConsulProviderState, each) for each in self._values(CommandType.CONNECT_CA_PROVIDER)]
+        self._sealed = next((row.private_key for row in rows if row.id == SEALED_ID), "")
+        self.has_clear_key = any(row.private_key and row.id != SEALED_ID for row in rows)
+        self.is_sealed = bool(self._sealed) and not self._values(CommandType.CONNECT_CA)
+
+    def sealed(self, key: bytes) -> Iterator[bytes]:
+        """The archive with these records encrypted. A configuration without key and root keeps the trust domain."""
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        nonce, clear = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._parts() if is_ca)
+        text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, clear, SEALED_ID.encode())).decode()
+        row = CAConsulProviderState(id=SEALED_ID, private_key=text)
+        records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
+        records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(each)) for each in self._configs]
+        return self._archive_with(b"".join(records))
+
+    def opened(self, key: bytes) -> Iterator[bytes]:
+        """The archive as the server sent it."""
+        from cryptography.exceptions import InvalidTag
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        data = base64.b64decode(self._sealed)
+        try:
+            return self._archive_with(AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], SEALED_ID.encode()))
+        except InvalidTag:
+            raise ValueError("the archive was saved with another key") from None
+
+    def _values(self, kind: int) -> list[Any]:
+        return [value for found, value, _ in self._records if found == kind]
+
+    def _archive_with(self, records: bytes) -> Iterator[bytes]:
+        """`records` take the place of the CA's first one, and the others go."""
+        size = self._meta.size + len(records) - sum(len(span) for _, _, span in self._records)
+        once = iter([records])
+        state = (next(once, b"") if is_ca else part for is_ca, part in self._parts())
+        return write_archive(replace(self._meta, size=size), state, int(os.fstat(self._file.fileno()).st_mtime))
+
+    def _parts(self) -> Iterator[tuple[bool, bytes]]:
+        """The state in pieces, each either of the CA's records or outside of them."""
+        offset = 0
+        for piece in self._state():
+            done = 0
+            for _, _, span in self._records:
+                begin, end = max(span.start - offset, 0), min(span.stop - offset, len(piece))
+                if begin < end:
+                    yield False, piece[done:begin]
+                    yield True, piece[begin:end]
+                    done = end
+            yield False, piece[done:]
+            offset += len(piece)
+
+    def _state(self) -> Iterator[bytes]:
+        pieces: list[bytes] = []
+        reader = ArchiveReader(pieces.append)
+        self._file.seek(0)
+        while data := self._file.read(PIECE_BYTES):
+            reader.feed(data)
+            yield from pieces
+            pieces.clear()
+        self._meta = reader.finish()
+        yield from pieces
+
+
+def _without_key(config: CAConfiguration) -> CAConfiguration:
+    given = ("privatekey", "rootcert")
+    kept = {name: value for name, value in (config.config or {}).items() if name.replace("_", "").lower() not in given}
+    return replace(config, config=kept)

@@ -1,0 +1,98 @@
+"""The key of Connect's CA in archives of `snapshot save`, and an external CA from files, by the command line."""
+
+import gzip
+import io
+import tarfile
+
+import pytest
+
+from pyconsul_agent.cli import sealed_ca
+from pyconsul_agent.cli.main import main
+from pyconsul_agent.env.real import real_env
+from pyconsul_agent.sync import Agent
+from testbed.certificates import Authority, p256_key, private
+
+EXTERNAL = Authority("Example CA", make_key=p256_key)
+
+
+@pytest.fixture
+def agent(tmp_path, monkeypatch):
+    """With an external CA, whose key is in the configuration as well as in the provider's state."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "root.pem").write_text(EXTERNAL.pem)
+    (tmp_path / "key.pem").write_text(private(EXTERNAL.key))
+    files = {"root_cert_file": "root.pem", "private_key_file": "key.pem"}
+    with Agent(connect={"enabled": True, "ca_config": files}) as running:
+        assert active(running)[1] == EXTERNAL.pem
+        yield running
+
+
+def run(agent, line):
+    err = io.StringIO()
+    code = main(line.split(), out=io.StringIO(), err=err, stdin=io.BytesIO(), environ=agent.env, make_env=real_env)
+    return code, err.getvalue()
+
+
+def active(agent):
+    found = agent.send("GET", "/v1/connect/ca/roots").json()
+    return found["TrustDomain"], next(root["RootCert"] for root in found["Roots"] if root["Active"])
+
+
+def test_an_archive_brings_the_ca_back_only_with_its_key_file(agent, tmp_path):
+    before = active(agent)
+    code, said = run(agent, "snapshot save a.snap")
+    assert (code, "Created consul-ca.key" in said) == (0, True)
+    assert run(agent, "snapshot save b.snap") == (0, "")
+    assert b"PRIVATE KEY" not in gzip.decompress((tmp_path / "a.snap").read_bytes())
+    assert (tmp_path / "consul-ca.key").rename("safe.key").stat().st_mode & 0o777 == 0o600
+
+    code, said = run(agent, "snapshot restore a.snap")
+    assert (code, "gets a new root" in said) == (0, True)
+    domain, root = active(agent)
+    assert domain == before[0] and root != before[1]
+    assert any("restored without its CA key file" in line for line in agent.log)
+    assert agent.send("GET", "/v1/agent/connect/ca/leaf/web").status == 200
+
+    (tmp_path / "other.key").write_bytes(sealed_ca.new_key_text())
+    for name, reason in (("other.key", "another key"), ("none.key", "no such file"), ("key.pem", "32 bytes")):
+        code, said = run(agent, f"snapshot restore -ca-key-file={name} a.snap")
+        assert (code, reason in said, active(agent)) == (1, True, (domain, root)), said
+
+    assert run(agent, "snapshot restore -ca-key-file=safe.key a.snap") == (0, "")
+    assert active(agent) == before
+    assert agent.send("GET", "/v1/agent/connect/ca/leaf/db").status == 200
+
+
+def test_scheduled_archives_are_sealed_and_none_is_left_when_that_fails(agent, tmp_path):
+    before = active(agent)
+    assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1
+    assert not list(tmp_path.glob("*.snap*"))
+    assert run(agent, "snapshot agent -interval=0")[0] == 0
+    (archive,) = tmp_path.glob("*.snap*")
+    assert b"PRIVATE KEY" not in gzip.decompress(archive.read_bytes())
+    assert (run(agent, f"snapshot restore {archive}"), active(agent)) == ((0, ""), before)
+
+
+@pytest.mark.parametrize("piece_bytes", [7, 16384])
+def test_opening_gives_the_bytes_that_were_sealed(agent, tmp_path, monkeypatch, piece_bytes):
+    def state(data):
+        with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+            return archive.extractfile("state.bin").read()
+
+    monkeypatch.setattr(sealed_ca, "PIECE_BYTES", piece_bytes)
+    assert run(agent, "snapshot save -ca-in-clear clear.snap") == (0, "")
+    with open("clear.snap", "rb") as clear, open("sealed.snap", "w+b") as sealed:
+        sealed.writelines(sealed_ca.ArchivedCA(clear).sealed(bytes(32)))
+        opened = state(b"".join(sealed_ca.ArchivedCA(sealed).opened(bytes(32))))
+    assert opened == state((tmp_path / "clear.snap").read_bytes())
+    assert b"PRIVATE KEY" in opened
+
+
+def test_set_config_sends_a_pair_of_files_and_a_root_of_another_key_is_refused(agent, tmp_path):
+    other = Authority("Next CA", make_key=p256_key)
+    (tmp_path / "ca.json").write_text('{"Provider": "consul"}')
+    (tmp_path / "root.pem").write_text(other.pem)
+    line = "connect ca set-config -config-file=ca.json -root-cert-file=root.pem -private-key-file=key.pem"
+    assert "key is not that of the root" in run(agent, line)[1]
+    (tmp_path / "key.pem").write_text(private(other.key))
+    assert (run(agent, line), active(agent)[1]) == ((0, ""), other.pem)
