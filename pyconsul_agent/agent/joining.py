@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError
 
 FIRST_JOIN_S = 10.0
@@ -22,6 +23,8 @@ PAUSE_GROWTH = 1.5
 
 OWN_ID_ATTEMPTS = 3
 """Refusals of our node ID, which another living node has, before we stop."""
+
+EARLY_JOIN_S = 3.0
 
 Join = Callable[[Sequence[str]], Awaitable[int]]
 
@@ -100,6 +103,15 @@ async def join_with_own_name(
             raise JoinFailed(str(error)) from error
     if (other := taken_by()) is not None:
         raise JoinFailed(f"Node name {name!r} is taken by another node at {other}. Names must be unique!")
+
+
+async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
+    """When a server has just answered: a short attempt before the API opens, so that its first request finds one."""
+    try:
+        async with timeout(EARLY_JOIN_S):
+            await join_once(join, addresses, log, pool="lan")
+    except (JoinFailed, TimeoutError) as error:
+        log.debug("First join is left to retry_join", error=str(error) or "i/o timeout")
 
 
 async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryRules, log: Log, *, pool: str) -> None:

@@ -12,6 +12,7 @@ from pyconsul_agent.agent.joining import (
     JoinFailed,
     LastJoin,
     RetryRules,
+    join_early,
     join_once,
     join_until_done,
     join_with_own_name,
@@ -186,6 +187,8 @@ class Agent:
         if options.auto_encrypt.tls:
             await self._encrypt()
         await self.delegate.start()
+        if options.auto_encrypt.tls and options.retry_join:
+            await join_early(self._join_lan, options.retry_join, self._log)
         self._tasks.start(self._registry.run(), "check reaper")
         if self._registry.central is not None:
             self._tasks.start(self._registry.central.run(), "central config")

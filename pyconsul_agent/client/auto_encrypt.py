@@ -17,7 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import Issued
-from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError
+from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
@@ -33,6 +33,8 @@ PAUSE_S_MAX = 600.0
 RENEWAL = (0.6, 0.9)
 """In this part of its life a certificate is renewed."""
 ROOTS_PAUSE_S = 10.0
+FAILURES_MAX = 3
+"""After so many failed calls in a row the certificate is suspected."""
 SPREAD_S = 30.0
 """Renewals after a rotation are spread over so long."""
 READ_BYTES = 64 * 1024
@@ -97,16 +99,19 @@ class AutoEncrypt:
 
     async def follow(self, roots: Callable[[DCSpecificRequest], Awaitable[IndexedCARoots]]) -> None:
         """Until cancelled: renew early when another key signs, or when servers no longer accept the certificate."""
-        index = 0
+        index = failures = 0
         while True:
             await asyncio.sleep(ROOTS_PAUSE_S)
             try:
                 found = await roots(DCSpecificRequest(datacenter=self._wanted.datacenter, min_query_index=index))
-                index, outdated = found.index, _signing_key(found) != self._signed_by
+                index, failures, outdated = found.index, 0, _signing_key(found) != self._signed_by
             except ConsulError as error:
                 self._log.debug("Cannot watch the CA roots", error=str(error))
-                index, outdated = 0, "certificate" in str(error)  # TLS alerts reach here as text
+                # TLS 1.3 refuses a certificate after the handshake, so that looks like any lost connection.
+                failures = 0 if isinstance(error, NoServers) else failures + 1
+                index, outdated = 0, failures >= FAILURES_MAX
             if outdated:
+                failures = 0
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 await self.obtain()
 

@@ -1,0 +1,86 @@
+"""`auto_encrypt` between a server and a client of ours, with ACLs and everything verified."""
+
+import asyncio
+import time
+
+import pytest
+from cryptography import x509
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.server.anonymous import AgentCertificates
+from pyconsul_agent.sim.certificates import NAMES, SETTINGS, secure
+from pyconsul_agent.structs.connect_ca import CASignRequest
+from pyconsul_agent.wire.netrpc import FirstByte
+from testbed.acl_cluster import API, ROOT, rule, simulate
+from tests.sim.test_connect_ca import CONFIGURE, LEAF, active, builtin
+
+
+async def started(site, node_name="client"):
+    """A server, and a client whose token may write `node_name`."""
+    server = await site.server()
+    acl = {"enabled": True, "tokens": {"agent": await server.token(rule("node", node_name, "write"))}}
+    client = site.cluster.add("client", "10.0.0.12", retry_join=[server.node.ip], acl=acl, auto_encrypt={"tls": True})
+    await server.node.stop()
+    secure(site.cluster)
+    client.flags = {key: value for key, value in client.flags.items() if key not in SETTINGS}
+    client.flags["ca_file"] = NAMES["ca_file"]
+    server.node.flags["auto_encrypt"] = {"allow_tls": True}
+    for node in (server.node, client):
+        # OpenSSL judges certificates by the real clock.
+        node.host.wall_offset_s += time.time() - 3600 - site.env.clock.wall_ns() / 1e9
+        node.start()
+    await asyncio.sleep(20)
+    return server, API(site.env.net, client)
+
+
+def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
+    async def scenario(site):
+        server, client = await started(site)
+        assert await client.ok("PUT /v1/kv/x", "1")
+        await server.ok(CONFIGURE, {**builtin(PrivateKeyBits=384), "ForceWithoutCrossSigning": True})
+        await asyncio.sleep(45)
+        tls = client.node.agent._tls
+        x509.load_der_x509_certificate(tls.now.rpc_certificate).verify_directly_issued_by(await active(server))
+        reader, writer = await ServerDialer(site.env.net, tls=tls, datacenter="dc1").open(
+            FirstByte.RAFT, server.node.ip, 8300
+        )
+        assert await reader.read() == b""
+        writer.close()
+        assert any("raft is refused to a certificate of Connect's CA" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_a_client_whose_root_the_servers_have_lost_gets_a_new_certificate():
+    async def scenario(site):
+        server, client = await started(site)
+        archive = (await server.ask("GET /v1/snapshot")).body
+        await server.ok(CONFIGURE, {**builtin(PrivateKeyBits=384), "ForceWithoutCrossSigning": True})
+        await asyncio.sleep(45)
+        site.cluster.isolate(client.node)
+        await server.ok("PUT /v1/snapshot", archive)
+        await server.node.stop()
+        server.node.start()
+        site.cluster.heal()
+        await asyncio.sleep(150)
+        assert any("unknown authority" in line for line in site.log)
+        assert await client.ok("PUT /v1/kv/x", "1")
+
+    simulate(scenario)
+
+
+def test_nobody_gets_the_certificate_of_another_node_of_a_service_or_in_another_datacenter():
+    async def scenario(site):
+        server, client = await started(site, "other")
+        assert any("AutoEncrypt.Sign RPC failed" in line and "Permission denied" in line for line in site.log)
+        assert not client.node.running
+        client.node.kill()
+        certificates = AgentCertificates(server.node.server.call, server.node.agent._tls, "dc1")
+        csr = issuing.signing_request(issuing.make_key(), (await server.ok(LEAF))["ServiceURI"])
+        for datacenter, reason in (("dc1", "must be an agent ID"), ("dc2", "mismatched datacenter")):
+            with pytest.raises(RPCError, match=reason):
+                await certificates.sign(CASignRequest(datacenter=datacenter, token=ROOT, csr=csr))
+
+    simulate(scenario)
