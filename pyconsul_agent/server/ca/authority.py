@@ -77,7 +77,8 @@ class Authority:
             if self._tables.is_sealed():
                 self._log.warn("A snapshot was restored without its CA key file: the CA gets a new key")
             try:
-                config = self._tables.config() or await self._worker(self._initial)
+                stored = self._tables.config()
+                config: CAConfiguration = await self._worker(self._initial) if stored is None else stored
                 await self._replace(config)
             except (RPCError, ValueError) as error:
                 self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_KEPT_S

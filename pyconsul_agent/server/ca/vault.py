@@ -7,7 +7,7 @@ from collections.abc import Callable
 from cryptography import x509
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, ca_name, key_id, leaf_name
+from pyconsul_agent.server.ca.certificates import ca_name, key_id, leaf_name
 from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
 from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
 from pyconsul_agent.server.ca.settings import CASettings
@@ -104,10 +104,11 @@ class VaultProvider:
         return found
 
     async def _write_role(self) -> None:
+        """Backdating stays Vault's default, as for the intermediate: it refuses a leaf that begins before that."""
         await self._api.write(
             f"{self._intermediate}/roles/{ROLE}",
             allow_any_name=True, enforce_hostnames=False, allowed_uri_sans="spiffe://*", key_type="any", no_store=True,
-            use_csr_common_name=False, use_csr_sans=False, not_before_duration=f"{CLOCK_SKEW_S}s",
+            use_csr_common_name=False, use_csr_sans=False,
         )  # fmt: skip
         self._has_role = True
 

@@ -55,7 +55,9 @@ class VaultAPI:
             headers.append(("X-Vault-Namespace", given.namespace))
         url = f"{given.address.rstrip('/')}/v1/{path}"
         try:
-            tls = self._tls = self._tls or await self._blocking(self._load_tls)
+            if (tls := self._tls) is None:
+                tls = await self._blocking(self._load_tls)
+                self._tls = tls
             status, answer = await self._http(method, url, headers, body, tls=tls, verify=not given.tls_skip_verify)
         except (ConfigError, NetError) as error:
             raise RPCError(f"Vault: {error}") from None

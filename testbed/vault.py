@@ -1,0 +1,93 @@
+"""As much of Vault's PKI engine as Connect's CA uses, for a simulated network."""
+
+import asyncio
+import json
+from datetime import UTC, datetime, timedelta
+
+from cryptography import x509
+
+from pyconsul_agent.env import issuing
+
+TOKEN = "token-of-vault"
+
+
+class Mount:
+    """As in Vault since 1.11, a further issuer signs only once it is made the default."""
+
+    def __init__(self, now):
+        self.now, self.issuers, self.default, self.pending, self.roles = now, [], 0, None, set()
+
+    def write(self, path, body):
+        """The `data` of the answer."""
+        match path.split("/"):
+            case ["root", "generate", "internal"]:
+                key = issuing.make_key(body["key_type"], body["key_bits"])
+                text = issuing.issue(self._template(body, key.public_key(), ca=True), key)
+                self.issuers.append((key, issuing.load_certificate(text)))
+                return {"certificate": text}
+            case ["intermediate", "generate", "internal"]:
+                self.pending = issuing.make_key(body["key_type"], body["key_bits"])
+                return {"csr": issuing.signing_request(self.pending, *body["uri_sans"])}
+            case ["intermediate", "set-signed"]:
+                self.issuers.append((self.pending, issuing.load_certificate(body["certificate"])))
+                return {"imported_issuers": [str(len(self.issuers) - 1)]}
+            case ["config", "issuers"]:
+                self.default = int(body["default"])
+                return {}
+            case ["roles", name]:
+                self.roles.add(name)
+                return {}
+            case ["root", "sign-self-issued"]:
+                root = issuing.load_certificate(body["certificate"])
+                validity = root.not_valid_before_utc, root.not_valid_after_utc
+                return {"certificate": issuing.cross_sign(root, 1, validity, *self.issuers[self.default])}
+            case [area, name] if path == "root/sign-intermediate" or (area == "sign" and name in self.roles):
+                key = x509.load_pem_x509_csr(body["csr"].encode()).public_key()
+                template = self._template(body, key, ca=area == "root")
+                return {"certificate": issuing.issue(template, *self.issuers[self.default])}
+        raise AssertionError(f"Vault has no {path}")
+
+    def _template(self, body, key, *, ca):
+        now = datetime.fromtimestamp(self.now(), UTC)
+        return issuing.Template(
+            serial=x509.random_serial_number(), subject=issuing.common_name(body["common_name"]), public_key=key,
+            validity=(now, now + timedelta(seconds=int(body["ttl"].removesuffix("s")))), ca=ca,
+            names=[x509.UniformResourceIdentifier(uri) for uri in body["uri_sans"]],
+        )  # fmt: skip
+
+
+class Vault:
+    """`now` gives seconds since 1970."""
+
+    def __init__(self, now):
+        self.now, self.mounts, self.renewals, self.sealed = now, {}, 0, False
+
+    def protocol(self):
+        """For a listener."""
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._serve)
+
+    async def _serve(self, reader, writer):
+        first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+        headers = dict(line.split(": ", 1) for line in lines)
+        body = json.loads(await reader.readexactly(int(headers.get("Content-Length", 0))) or "{}")
+        status, answer = self._answer(first.split()[1].removeprefix("/v1/"), body, headers["X-Vault-Token"])
+        text = answer if isinstance(answer, str) else json.dumps(answer)
+        writer.write(f"HTTP/1.1 {status} -\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode())
+        writer.close()
+
+    def _answer(self, path, body, token):
+        name, _, rest = path.partition("/")
+        mount = self.mounts.get(name)
+        if self.sealed:
+            return 503, {"errors": ["Vault is sealed"]}
+        if mount and rest == "ca/pem":
+            return (200, issuing.certificate_pem(mount.issuers[mount.default][1])) if mount.issuers else (204, "")
+        if token != TOKEN:
+            return 403, {"errors": ["permission denied"]}
+        if name == "auth":
+            self.renewals += rest == "token/renew-self"
+            return 200, {"data": {"renewable": True}}
+        if name == "sys":
+            self.mounts[rest.removeprefix("mounts/")] = Mount(self.now)
+            return 204, ""
+        return (200, {"data": mount.write(rest, body)}) if mount else (404, {"errors": ["no handler for route"]})

@@ -1,0 +1,158 @@
+"""CAs that sign with an intermediate, in virtual time: secondary datacenters, and Vault."""
+
+import asyncio
+from itertools import count, pairwise
+
+import pytest
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.structs.connect_ca import CASignRequest
+from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
+from testbed.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
+from testbed.vault import TOKEN, Vault
+from tests.sim.test_connect_ca import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin, chain
+
+DAY_S = 86400
+NAMES = count()
+VAULT = {"Address": f"http://{USER_ADDRESS}:8200", "Token": TOKEN, "RootPKIPath": "root", "IntermediatePKIPath": "dc1/"}
+ON_VAULT = {**ON, "ca_provider": "vault", "ca_config": VAULT}
+
+
+async def path_to(root, api):
+    """The chain of a new leaf, which must lead to `root`."""
+    found = chain(await api.ok(f"{LEAF}{next(NAMES)}"))
+    for child, parent in pairwise([*found, root]):
+        child.verify_directly_issued_by(parent)
+    return found
+
+
+async def secondary_of(site, primary, token=ROOT, connect=ON):
+    flags = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": token}}
+    return await site.server("secondary", connect=connect, **flags)
+
+
+async def vault_of(site):
+    vault = Vault(lambda: site.env.clock.wall_ns() / 1e9 + site.cluster.nodes["server"].host.wall_offset_s)
+    await site.env.net.listen(vault.protocol, USER_ADDRESS, 8200)
+    return vault
+
+
+async def days_pass(site, days):
+    for node in site.cluster.nodes.values():
+        node.host.wall_offset_s += days * DAY_S
+    await asyncio.sleep(70)
+
+
+def keys(api):
+    return api.node.server.machine.store.tables.ca_provider.scan()
+
+
+def test_a_secondary_follows_a_rotation_and_signs_on_without_the_primary():
+    async def scenario(site):
+        primary = await site.server(connect=ON)
+        api, old = await secondary_of(site, primary), await active(primary)
+        assert len(await path_to(old, api)) == 2
+        await primary.ok(CONFIGURE, builtin(PrivateKeyBits=384))
+        await asyncio.sleep(5)
+        _, intermediate, _ = await path_to(old, api)
+        intermediate.verify_directly_issued_by(await active(primary))
+        assert (len((await api.ok(ROOTS))["Roots"]), len(keys(api))) == (2, 1)
+        primary.node.kill()
+        await asyncio.sleep(90)
+        assert (await path_to(old, api))[1] == intermediate
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("where", ["secondary", "vault", "secondary on vault"])
+def test_an_intermediate_is_renewed_after_half_of_its_life(where):
+    async def scenario(site):
+        await vault_of(site)
+        api = primary = await site.server(connect=ON_VAULT if where == "vault" else ON)
+        if where != "vault":
+            api = await secondary_of(site, primary, connect=ON if where == "secondary" else ON_VAULT)
+        root = await active(primary)
+        _, first = await path_to(root, api)
+        await days_pass(site, 182)
+        assert (await path_to(root, api))[1] == first
+        await days_pass(site, 1)
+        _, second = await path_to(root, api)
+        assert second.public_key() != first.public_key()
+
+    simulate(scenario)
+
+
+def test_a_secondary_says_what_its_token_lacks_and_begins_when_it_has_that():
+    async def scenario(site):
+        primary = await site.server(connect=ON)
+        api = await secondary_of(site, primary, await primary.token('acl = "write"'))
+        status, text = await api.said(ROOTS)
+        assert (status, "replication token needs operator:write" in text) == (500, True)
+        await api.ok("PUT /v1/agent/token/replication", {"Token": ROOT})
+        await asyncio.sleep(30)
+        assert len(keys(api)) == 1
+        await api.ok(CONFIGURE, builtin(PrivateKeyBits=384))
+        assert (await path_to(await active(primary), api))[1].public_key().key_size == 384
+
+    simulate(scenario)
+
+
+def test_only_operators_get_an_intermediate_from_the_primary_and_for_its_trust_domain():
+    async def scenario(site):
+        api = await site.server(connect=ON)
+        await secondary_of(site, api)
+        own = f"spiffe://{(await api.ok(ROOTS))['TrustDomain']}"
+        for datacenter, uri, token, reason in (
+            ("dc1", own, await api.token(rule("service", "web", "write")), "Permission denied"),
+            ("dc1", WEB, ROOT, "must be for spiffe://"),
+            ("dc2", own, ROOT, "not the primary"),
+        ):
+            csr = issuing.signing_request(issuing.make_key(), uri)
+            with pytest.raises(RPCError, match=reason):
+                await api.node.server.call(
+                    CONNECT_CA_SIGN_INTERMEDIATE, CASignRequest(datacenter=datacenter, token=token, csr=csr)
+                )
+
+    simulate(scenario)
+
+
+def test_the_ca_moves_to_vault_and_back_and_leaves_stay_valid_under_the_root_before():
+    async def scenario(site):
+        vault, api = await vault_of(site), await site.server(connect=ON)
+        first = await active(api)
+        await api.ok(CONFIGURE, {"Provider": "vault", "Config": VAULT})
+        assert (len(await path_to(first, api)), keys(api)) == (3, [])
+        second = await active(api)
+        assert second == vault.mounts["root"].issuers[0][1]
+        await api.ok(CONFIGURE, builtin())
+        assert len(await path_to(second, api)) == 2
+
+    simulate(scenario)
+
+
+def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
+    async def scenario(site):
+        vault = await vault_of(site)
+        vault.sealed = True
+        api = await site.server(connect=ON_VAULT)
+        assert await api.ok("PUT /v1/kv/x", "1")
+        assert "Vault is sealed" in (await api.said(LEAF))[1]
+        vault.sealed = False
+        await asyncio.sleep(90)
+        assert vault.renewals
+        before = await api.ok(ROOTS)
+        for change, reason in (
+            ({"Token": "wrong"}, "status 403: permission denied"),
+            ({"Address": f"http://{USER_ADDRESS}:1"}, "refused"),
+            ({"CAFile": "/none.pem"}, "/none.pem"),
+            ({"RootPKIPath": "dc1"}, "must differ"),
+            ({"AuthMethod": {"Type": "approle"}}, "AuthMethod is not supported"),
+        ):
+            status, text = await api.said(CONFIGURE, {"Provider": "vault", "Config": VAULT | change})
+            assert (status, reason in text) == (500, True), text
+        assert await api.ok(ROOTS) == before
+        await path_to(await active(api), api)
+        assert TOKEN not in "".join(site.log)
+
+    simulate(scenario)
