@@ -1,4 +1,4 @@
-"""A client agent of ours gets its certificate from a real server: `auto_encrypt`."""
+"""`auto_encrypt` between the makes: a client agent of one gets its certificate from a server of the other."""
 
 from __future__ import annotations
 
@@ -16,20 +16,28 @@ HTTPS_PORT = 8501
 
 
 def auto_encrypt(checks: Checks, real: tuple[str, ...]) -> None:
-    """A real server hands out certificates, a client of ours has none and is served."""
+    """Both ways."""
+    _served(checks, real, OURS)
+    _served(checks, OURS, real)
+
+
+def _served(checks: Checks, of_server: tuple[str, ...], of_client: tuple[str, ...]) -> None:
     with tempfile.TemporaryDirectory(prefix="auto-encrypt-") as folder, cluster(checks) as start:
         files = ServerFiles(Path(folder))
         server = start(
-            real, "server", SERVER, "-server", "-bootstrap", *files.flags,
-            "-hcl=connect{enabled=true}", "-hcl=auto_encrypt{allow_tls=true}",
+            of_server, "server", SERVER, "-server", "-bootstrap", *files.flags,
+            "-hcl=performance{raft_multiplier=1}", "-hcl=auto_encrypt{allow_tls=true}",
         )  # fmt: skip
         checks.until("the server leads", lambda: leader_known(server), 30)
         client = start(
-            OURS, "client", CLIENT, f"-retry-join={SERVER}", f'-hcl=ca_file="{files.ca}"',
+            of_client, "client", CLIENT, f"-retry-join={SERVER}", f'-hcl=ca_file="{files.ca}"',
             '-hcl=auto_encrypt{tls=true dns_san=["web.example"]}', f"-hcl=ports{{https={HTTPS_PORT}}}",
         )  # fmt: skip
         checks.until("the client is a member", lambda: member_status(server, "client") == "alive", 30)
-        checks.until("it writes by servers that take no plain call", lambda: client.put("/v1/kv/x", b"value"), 15)
+        checks.until("and knows the leader", lambda: leader_known(client), 30)
+        checks.until(
+            "it writes by servers that take no plain call", lambda: client.put("/v1/kv/x", b"value") is True, 30
+        )
         checks.equal("and reads", (client.get("/v1/kv/x") or [{}])[0].get("Value"), "dmFsdWU=")
         (root,) = server.get("/v1/connect/ca/roots")["Roots"]
         context = ssl.create_default_context(cadata=root["RootCert"])

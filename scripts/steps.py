@@ -93,6 +93,7 @@ STEPS = (
     Step("resolvers", short="python -m conformance.resolvers"),
     Step("serf_peer_key", short="python -m conformance.serf_peer --key", lane=3),
     Step("real_cli", short=f"{CONSUL_PEER} encrypted_client real_cli auto_encrypt", long=CONSUL_PEER, lane=2),
+    Step("connect_ca", short=f"{CONSUL_PEER} connect_ca", lane=2),
     Step("filters", long="python -m conformance.filter_peer --count 4000"),
     Step("mutants", short="scripts/mutants --draw 5", long="scripts/mutants", lane=3),
     Step("gossip_fuzz", short="scripts/fuzz gossip --count 100000", long="scripts/fuzz gossip --count 5000000", lane=3),
