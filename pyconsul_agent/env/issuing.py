@@ -152,7 +152,7 @@ def common_name(text: str) -> x509.Name:
 
 def extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]) -> ExtensionT | None:
     """The extension of this kind, if there is one."""
-    return next((each.value for each in of.extensions if isinstance(each.value, kind)), None)
+    return next((each.value for each in of.extensions if type(each.value) is kind), None)
 
 
 def key_id(certificate: x509.Certificate) -> bytes:
@@ -163,7 +163,11 @@ def key_id(certificate: x509.Certificate) -> bytes:
 
 def authority_key_id(text: str) -> bytes:
     """Which key signed a certificate; empty if it does not say."""
-    stated = extension(load_certificate(text), x509.AuthorityKeyIdentifier)
+    data = pem_bytes(text)
+    try:
+        stated = extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)
+    except MALFORMED:
+        raise ValueError("the certificate is malformed") from None
     return (stated.key_identifier if stated else None) or b""
 
 

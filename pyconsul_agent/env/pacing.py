@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
+PER_ITERATION = 4
+
 
 class Pacer:
     """Shared by the tasks of one kind of work."""
 
     def __init__(self) -> None:
-        self._lock = asyncio.Lock()
+        self._places = asyncio.Semaphore(PER_ITERATION)
 
     async def turn(self) -> None:
-        """Returns to at most one caller in an iteration, in the order of the calls."""
-        async with self._lock:
+        """Returns to at most `PER_ITERATION` callers in an iteration, in the order of the calls."""
+        async with self._places:
             await asyncio.sleep(0)

@@ -1,0 +1,21 @@
+"""A burst of work lets the event loop go round."""
+
+import asyncio
+from itertools import pairwise
+
+from pyconsul_agent.env.pacing import PER_ITERATION, Pacer
+
+
+async def test_a_burst_passes_in_order_and_a_few_in_each_iteration():
+    pacer, done, counts = Pacer(), [], [0]
+
+    async def work(number):
+        await pacer.turn()
+        done.append(number)
+
+    burst = asyncio.gather(*map(work, range(100)))
+    while not burst.done():
+        await asyncio.sleep(0)
+        counts.append(len(done))
+    assert done == list(range(100))
+    assert max(after - before for before, after in pairwise(counts)) <= PER_ITERATION
