@@ -218,7 +218,7 @@ def test_signing_is_limited_and_agents_wait_for_their_turn():
     ("name", "reason"),
     [
         (x509.UniformResourceIdentifier(WEB + "2"), "number of URIs: 2"),
-        (x509.DNSName(WEB + "2"), "invalid host name"),
+        (x509.DNSName(WEB + "2"), "invalid name"),
         (x509.RFC822Name("a@example.com"), "may only contain"),
         (x509.DNSName("Server.dc1.consul"), "reserved for servers"),
         (x509.DNSName("server.dc2.consul."), "reserved for servers"),
