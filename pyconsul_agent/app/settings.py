@@ -78,7 +78,7 @@ def tls_settings(options: Options) -> tuple[TLSSettings, TLSSettings, str]:
     rpc = options.tls.internal_rpc
     called = replace(
         _tls_of(rpc),
-        verify_outgoing=bool(rpc.verify_outgoing),
+        verify_outgoing=bool(rpc.verify_outgoing) or options.auto_encrypt.tls,
         verify_server_hostname=bool(rpc.verify_server_hostname),
     )
     name = (options.server_name or options.node_name) if options.enable_agent_tls_for_checks else ""

@@ -226,7 +226,6 @@ def load_contexts(
     With `check_name` checks trust and show what calls to servers do, and expect this name. With `is_issued` a
     certificate comes from the servers: `issued`, once it is there.
     """
-    rpc = replace(rpc, verify_outgoing=rpc.verify_outgoing or is_issued)
     for_rpc, for_https = _material(files, rpc), _material(files, https)
     if issued is not None:
         trusted = [*for_rpc.authorities, *issued.authorities]
