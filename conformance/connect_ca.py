@@ -32,7 +32,9 @@ def connect_ca(checks: Checks, real: tuple[str, ...]) -> None:
         first = _active(theirs)
         ours = start(OURS, "ours", SECOND, f"-retry-join={FIRST}", *FLAGS)
         near = start(OURS, "our-secondary", NEAR, "-datacenter=dc2", f"-retry-join-wan={FIRST}", *SECONDARY)
+        theirs.put("/v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
         _signs(checks, near, first, certificates=2)
+        checks.until("and copies config entries", lambda: near.get("/v1/config/service-defaults/db"), 90)
         checks.until("ours has a vote", lambda: ours.name in _voters(theirs), 60)
         # One real server stays, as during a migration. It has no vote yet, so that ours wins the election.
         _stabilization(theirs, "1h")

@@ -29,6 +29,7 @@ from pyconsul_agent.server.endpoints.topology import Topology
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.endpoints.usage import UsageOperator
 from pyconsul_agent.server.forward import Forwarder
+from pyconsul_agent.server.leader.entry_replication import EntryReplication
 from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.leader.standing import Standing
@@ -46,6 +47,7 @@ class Offered:
     coordinates: Coordinates
     federation: Federation
     ca: CADuty | None
+    replication: EntryReplication | None
 
 
 def offered(
@@ -57,7 +59,7 @@ def offered(
     remote: Remote,
     introduce: Callable[[str], Awaitable[None]],
     access: AccessControl,
-    http: HTTPCall | None,
+    http: HTTPCall | None = None,
 ) -> Offered:
     """Build every endpoint. `standings` is how autopilot judges the servers, by id; `remote` makes calls of our own.
 
@@ -112,7 +114,11 @@ def offered(
     federation = Federation(
         store, raft, blocking, remote, datacenters, env.clock, log, token=lambda: core.tokens.replication
     )
-    return Offered([endpoint for family in families for endpoint in family.endpoints()], coordinates, federation, ca)
+    replication = None
+    if connect_enabled and not config.is_primary:
+        replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication)
+    endpoints = [endpoint for family in families for endpoint in family.endpoints()]
+    return Offered(endpoints, coordinates, federation, ca, replication)
 
 
 def _ca_duty(core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> CADuty:

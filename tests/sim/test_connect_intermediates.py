@@ -156,3 +156,38 @@ def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
         assert TOKEN not in "".join(site.log)
 
     simulate(scenario)
+
+
+def test_intentions_and_entries_of_the_primary_hold_in_a_secondary():
+    async def scenario(site):
+        primary = await site.server(connect=ON)
+        await primary.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
+        listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "db"}]}
+        await primary.ok("PUT /v1/config", {"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})
+        rules = 'operator = "write"\nservice_prefix "" { policy = "read" intentions = "read" }\nacl = "write"'
+        api = await secondary_of(site, primary, await primary.token(rules))
+
+        async def allowed():
+            await asyncio.sleep(5)
+            return (await api.ok("POST /v1/agent/connect/authorize", {"Target": "db", "ClientCertURI": WEB}))[
+                "Authorized"
+            ]
+
+        for source in ("other", "web"):
+            intention = {"SourceName": source, "DestinationName": "db", "Action": "allow"}
+            made = await api.ok("POST /v1/connect/intentions", intention)
+            assert await allowed() == (source == "web")
+        await api.ok(f"PUT /v1/connect/intentions/{made['ID']}", {**intention, "Description": "changed"})
+        await asyncio.sleep(0.3)  # the next two writes fall into one pause of the replication
+        await primary.ok(f"DELETE /v1/connect/intentions/{made['ID']}")
+        again = await primary.ok("POST /v1/connect/intentions", intention)
+        assert await allowed()
+        await api.ok(f"GET /v1/connect/intentions/{again['ID']}")
+        before = await api.ask("GET /v1/config/service-intentions/db")
+        await asyncio.sleep(130)
+        assert (await api.ask("GET /v1/config/service-intentions/db")).body == before.body, "not written again"
+        await api.ok("GET /v1/config/ingress-gateway/in")
+        await primary.ok("DELETE /v1/config/service-intentions/db")
+        assert not await allowed()
+
+    simulate(scenario)

@@ -10,6 +10,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.catalog import allow
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
 from pyconsul_agent.server.endpoints.shared import filtered, propose
 from pyconsul_agent.server.seams import Endpoint, Proposer
@@ -169,7 +170,7 @@ class Intentions:
         else:
             raise RPCError(f"Invalid Intention operation: {request.op}")
         if not intention.in_config_entries(self._store.tables):  # servers before 1.9 cannot apply a mutation
-            raise RPCError("Intentions are read only while being upgraded to config entries")
+            raise RPCError(NOT_MIGRATED)
         body = IntentionRequest(datacenter=request.datacenter, op=request.op, mutation=mutation, token=request.token)
         await propose(self._proposer, CommandType.INTENTION, body)
         if mutation.value is not None and mutation.value.legacy_id:

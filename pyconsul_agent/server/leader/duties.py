@@ -92,6 +92,7 @@ def make_leader_loop(
             ("tombstones", TombstoneReaper(store, raft, now, log, meter).run),
             ("coordinates", methods.coordinates.run),
             *access.duties,
+            *([("replication of config entries", methods.replication.run)] if methods.replication else []),
             *([("connect CA", ca.run)] if ca else []),
         ),
         later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
