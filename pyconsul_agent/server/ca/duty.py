@@ -30,7 +30,7 @@ WATCH_PAUSE_S = 1.0
 class CADuty:
     """Exists only with `connect.enabled`."""
 
-    def __init__(self, core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> None:
+    def __init__(self, core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None = None) -> None:
         self._core = core
         self._blocking = blocking
         self._remote = remote
