@@ -40,8 +40,7 @@ def active(agent):
 
 def test_an_archive_brings_the_ca_back_only_with_its_key_file(agent, tmp_path):
     before = active(agent)
-    code, said = run(agent, "snapshot save a.snap")
-    assert (code, "Created consul-ca.key" in said) == (0, True)
+    assert run(agent, "snapshot save a.snap") == (0, "")
     assert run(agent, "snapshot save b.snap") == (0, "")
     assert b"PRIVATE KEY" not in gzip.decompress((tmp_path / "a.snap").read_bytes())
     assert (tmp_path / "consul-ca.key").rename("safe.key").stat().st_mode & 0o777 == 0o600
@@ -67,7 +66,8 @@ def test_scheduled_archives_are_sealed_and_none_is_left_when_that_fails(agent, t
     before = active(agent)
     assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1
     assert not list(tmp_path.glob("*.snap*"))
-    assert run(agent, "snapshot agent -interval=0")[0] == 0
+    code, said = run(agent, "snapshot agent -interval=0")
+    assert (code, "Created ./consul-ca.key" in said) == (0, True)
     (archive,) = tmp_path.glob("*.snap*")
     assert b"PRIVATE KEY" not in gzip.decompress(archive.read_bytes())
     assert (run(agent, f"snapshot restore {archive}"), active(agent)) == ((0, ""), before)

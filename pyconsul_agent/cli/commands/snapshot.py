@@ -44,10 +44,10 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
             path = _appended(context.api(), path, parts, context.text("datacenter"))
         except APIError as error:
             return context.complain(f"Error querying Consul agent for -append-filename: {error}")
-    return save_to(context, path)
+    return save_to(context, path, hints=context.err.isatty())  # scripts see only what Consul prints
 
 
-def save_to(context: Context, path: str) -> int:
+def save_to(context: Context, path: str, *, hints: bool = True) -> int:
     """Write an archive, verify it, and only then give it its name; the exit code."""
     unverified = f"{path}.unverified"
     try:
@@ -61,7 +61,7 @@ def save_to(context: Context, path: str) -> int:
                 return context.complain(f"Error writing unverified snapshot file: {_words(error)}")
             except APIError as error:
                 return context.complain(f"Error writing unverified snapshot file: {error}")
-        return _verified(context, unverified, path, index)
+        return _verified(context, unverified, path, index, hints=hints)
     except APIError as error:
         return context.complain(f"Error saving snapshot: {error}")
     finally:
@@ -85,7 +85,7 @@ def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str
     return "-".join([stem, *(quote(facts[part], safe="+") for part in NAME_PARTS if part in parts)]) + extension
 
 
-def _verified(context: Context, unverified: str, path: str, index: str) -> int:
+def _verified(context: Context, unverified: str, path: str, index: str, *, hints: bool) -> int:
     try:
         meta_of(unverified)
     except OSError as error:
@@ -94,7 +94,7 @@ def _verified(context: Context, unverified: str, path: str, index: str) -> int:
         return context.complain(f"Error verifying snapshot file: {error}")
     if not context.on("ca-in-clear"):
         try:
-            _seal(context, unverified)
+            _seal(context, unverified, hints=hints)
         except (OSError, ValueError, DecodeError) as error:
             reason = _words(error) if isinstance(error, OSError) else error
             return context.complain(f"Error encrypting the key of Connect's CA (-ca-in-clear skips that): {reason}")
@@ -188,14 +188,14 @@ def _key_path(context: Context, archive: str) -> str:
     return context.text("ca-key-file") or os.path.join(os.path.dirname(archive), SHARED_KEY_NAME)
 
 
-def _seal(context: Context, path: str) -> None:
+def _seal(context: Context, path: str, *, hints: bool) -> None:
     """Write an archive again if it holds the CA's key. Raises OSError, ValueError, DecodeError."""
     key_path = _key_path(context, path)
     with open(path, "rb") as file:
         found = ArchivedCA(file)
         if not found.has_clear_key:
             return
-        if _create_key(key_path):
+        if _create_key(key_path) and hints:
             context.err.write(f"Created {key_path}: Connect's CA is restored only with it. Keep a copy elsewhere.\n")
         os.remove(path)
         with Progress(context.err, "Encrypting", 0) as progress:
