@@ -156,8 +156,8 @@ class Bench:
         blocking = Blocking(store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1))
         near = Near(store, datacenter)
         remote: Any = None
-        # Not the primary: the recorded CA is read, and none is ever created.
-        core: Any = SimpleNamespace(store=store, raft=leading, log=log, config=SimpleNamespace(is_primary=False))
+        # The recorded CA is only read.
+        core: Any = SimpleNamespace(store=store, raft=leading, log=log, config=SimpleNamespace(is_primary=True))
         ca = CADuty(core, blocking, remote) if connect_enabled else None
         self.coordinates = Coordinates(store, proposer, blocking, list, log)
         return (
