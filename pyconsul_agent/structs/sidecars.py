@@ -21,6 +21,10 @@ PORTS = (21000, 21255)
 CHECK_INTERVAL = Duration(10_000_000_000)
 
 
+class NoSidecarPort(ValueError):
+    """A sidecar names no port, and none can be assigned."""
+
+
 @dataclass(frozen=True, slots=True)
 class Sidecar:
     """A sidecar with its checks and token."""
@@ -84,8 +88,8 @@ def _free_port(parent: NodeService, taken: Collection[int], ports: tuple[int, in
     for port in range(ports[0], ports[1] + 1) if ports[0] > 0 else ():
         if port not in taken:
             return port
-    raise ValueError(
-        f"none left in the configured range [{ports[0]}, {ports[1]}]"
+    raise NoSidecarPort(
+        f"no port provided for sidecar_service and none left in the configured range [{ports[0]}, {ports[1]}]"
         if ports[0] > 0
         else f"no port provided for sidecar_service of {parent.id} and none in the configured range"
     )

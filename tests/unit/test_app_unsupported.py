@@ -120,7 +120,8 @@ def test_without_a_free_port_for_its_sidecar_a_service_is_not_registered():
         body = {"Name": "web", "Port": 21000, "Connect": {"SidecarService": {}}}
         assert await put("/v1/agent/service/register", {"Name": "other", "Port": 21000}) == (200, "")
         status, text = await put("/v1/agent/service/register", body)
-        assert (status, text) == (500, "none left in the configured range [21000, 21000]")
+        reason = "no port provided for sidecar_service and none left in the configured range [21000, 21000]"
+        assert (status, text) == (500, f"Bad request: Invalid SidecarService: {reason}")
         assert set(agent.state.live_services()) == {"other"}
 
     run(scenario, ports={"sidecar_max_port": 21000})

@@ -46,6 +46,7 @@ from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import STATUSES, CheckDefinition, CheckType
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, service_of
+from pyconsul_agent.structs.sidecars import NoSidecarPort
 from pyconsul_agent.wire.gojson import Ordered
 from pyconsul_agent.wire.gojson_reader import decode, mismatch, parse
 from pyconsul_agent.wire.gotypes import parse_bool, quote
@@ -392,6 +393,8 @@ class AgentServices:
 
 def _refused(error: ValueError) -> HTTPError:
     """The answer to what the registry does not take."""
+    if isinstance(error, NoSidecarPort):
+        return HTTPError(500, f"Bad request: Invalid SidecarService: {error}")
     text = str(error)
     return HTTPError(400 if text.startswith("Invalid check: ") else 500, text)
 
