@@ -168,6 +168,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         bootstrap=options.bootstrap or options.dev_mode,
         expect=options.bootstrap_expect,
         raft_multiplier=options.performance.raft_multiplier,
+        pre_vote=not options.raft_prevote_disabled,
         trailing_logs=options.raft_trailing_logs,
         snapshot_threshold=options.raft_snapshot_threshold,
         snapshot_interval_s=options.raft_snapshot_interval,

@@ -62,7 +62,7 @@ WITHOUT_EFFECT = {
     "auto_config", "primary_gateways", "primary_gateways_interval",
     "peering", "xds", "enable_xds_load_balancing", "performance.enable_xds_load_balancing",
     "performance.grpc_keepalive_interval", "performance.grpc_keepalive_timeout", "feature_gates", "experiments",
-    "cloud", "raft_logstore", "raft_boltdb", "raft_prevote_disabled", "server_rejoin_age_max",
+    "cloud", "raft_logstore", "raft_boltdb", "server_rejoin_age_max",
     "telemetry.retry_failed_connection", "telemetry.enable_host_metrics", "telemetry.certificate",
     "telemetry.disable_per_tenancy_usage_metrics",
 }  # fmt: skip

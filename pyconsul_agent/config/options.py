@@ -442,6 +442,7 @@ class Options:
     bootstrap_expect: int = integer(0)
     protocol: int = integer(2)
     raft_protocol: int = integer(3)
+    raft_prevote_disabled: bool = flag()
     raft_snapshot_threshold: int = integer(16384)
     raft_snapshot_interval: float = duration(30.0)
     raft_trailing_logs: int = integer(10240)

@@ -20,6 +20,8 @@ class RaftConfig:
     trailing_logs: int = 10240
     evidence_elections: bool = True
     """Forget a leader at once whose connections ended and whose address refuses dials."""
+    pre_vote: bool = True
+    """Begin a new term only when a quorum has said that it would vote for us."""
     fast_bootstrap: bool = True
     """Campaign at once after a bootstrap of a virgin cluster (promise P17)."""
 

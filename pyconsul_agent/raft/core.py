@@ -94,7 +94,9 @@ class Raft:
         Must be called once for every Request. Unknown sequences (of an earlier role) are ignored.
         """
         s = self._s
-        if isinstance(reply, RequestVoteResponse):
+        if s.pre_vote is not None and sequence in s.pre_vote.requests:
+            election.pre_vote_reply(s, s.pre_vote, sequence, reply, now)
+        elif isinstance(reply, RequestVoteResponse):
             election.vote_reply(s, sequence, reply, now)
         elif s.role is Role.LEADER:
             if not transfer.replied(s, sequence, reply if isinstance(reply, str) else None):
@@ -339,8 +341,8 @@ class Raft:
 
     @property
     def role(self) -> Role:
-        """Follower, candidate or leader."""
-        return self._s.role
+        """Follower, candidate or leader. As in Consul, who asks for pre-votes is a candidate."""
+        return self._s.role if self._s.pre_vote is None else Role.CANDIDATE
 
     @property
     def term(self) -> int:

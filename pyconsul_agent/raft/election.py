@@ -1,4 +1,4 @@
-"""Who leads: timers, candidacy, votes. Implements docs/protocol/raft.md 4.2 to 4.4 and the pre-vote answer of 16.
+"""Who leads: timers, pre-votes, candidacy, votes. Implements docs/protocol/raft.md 4.2 to 4.4.
 
 Ours, beside the reference: votes are refused in a leader's name for one heartbeat timeout only (not until the random
 timer fires), a follower's timer counts from the last contact, a dead leader is forgotten on evidence, a fresh
@@ -11,9 +11,10 @@ from __future__ import annotations
 from pyconsul_agent.raft import messages, replication
 from pyconsul_agent.raft.quorum import find, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
-from pyconsul_agent.raft.state import State
-from pyconsul_agent.raft.types import Refusal, Role
+from pyconsul_agent.raft.state import PreVote, State
+from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Refusal, Role
 from pyconsul_agent.structs.raft import (
+    RaftResponse,
     RequestPreVoteRequest,
     RequestPreVoteResponse,
     RequestVoteRequest,
@@ -38,14 +39,17 @@ def tick(s: State, now: float) -> None:
         clear_leader(s)
     if s.role is Role.LEADER or now < s.timer_at:
         return
-    if s.role is Role.CANDIDATE:
+    if s.role is Role.CANDIDATE and s.leader_address:
+        become_follower(s, now)  # we stood for a transfer, and another has won this term
+        return
+    if _campaigns(s):
         if s.hard_dirty or s.hard_storing:
             # The disk has not taken our vote yet, so nobody was asked. Another term would only give it more to write:
             # on a disk that is slower than this timer no election would ever end.
-            s.timer_at = now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
+            s.timer_at = _soon(s, now)
             return
         s.event("raft_election_again")
-        _stand(s, now)
+        _campaign(s, now)
         return
     contact, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
     if contact is not None and now - contact < timeout:
@@ -61,7 +65,15 @@ def tick(s: State, now: float) -> None:
         return
     # Others who noticed may split the votes with us: that must not cost an election timeout, up to 10 s by default.
     s.quick_tries = QUICK_TRIES
-    _stand(s, now, last_leader=last_leader)
+    _campaign(s, now, last_leader=last_leader)
+
+
+def _campaigns(s: State) -> bool:
+    return s.role is Role.CANDIDATE or s.pre_vote is not None
+
+
+def _soon(s: State, now: float) -> float:
+    return now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
 
 
 def expire(s: State, due: float) -> None:
@@ -88,28 +100,76 @@ def _leaves_undecided(s: State) -> bool:
     return 0 < index <= s.commit_index and is_voter(configuration, s.me.id)
 
 
-def _stand(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
+def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
+    """One attempt to be elected, and the timer for the next."""
     if not may_stand(s):
-        if s.role is Role.CANDIDATE:
+        if _campaigns(s):
             become_follower(s, now)
         s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
         return
     clear_leader(s)
-    s.role = Role.CANDIDATE
     s.from_transfer = from_transfer
-    set_term(s, s.term + 1)
-    s.vote_term, s.voted_for, s.voted_id = s.term, s.address_bytes, s.me.id
-    s.votes.clear()
-    s.vote_requests.clear()
     if not is_voter(s.latest, s.me.id):
         s.timer_at = now + 2 * s.random_timeout(s.config.election_timeout_s)  # those who stay go first
     elif s.quick_tries > 0:
         # Nobody leads for certain, and some may not be up yet or the votes were split: knock often, for a while.
         s.quick_tries -= 1
-        s.timer_at = now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
+        s.timer_at = _soon(s, now)
     else:
         s.timer_at = now + s.random_timeout(s.config.election_timeout_s)
     s.event("raft_election_start", last_leader=last_leader)
+    if s.config.pre_vote and not from_transfer and not _is_quorum(s, {s.me.id}):
+        _ask_pre_votes(s)
+    else:
+        _stand(s)
+
+
+def _is_quorum(s: State, server_ids: set[str]) -> bool:
+    voting = s.voting()
+    return sum(server.id in server_ids for server in voting) >= quorum_size(len(voting))
+
+
+def _ask_pre_votes(s: State) -> None:
+    message = RequestPreVoteRequest(
+        **messages.header(s), term=s.term + 1, last_log_index=s.log.last, last_log_term=s.log.last_term
+    )
+    others = (server for server in s.voting() if server.id != s.me.id)
+    s.pre_vote = PreVote({s.me.id}, {s.request(server, message): server.id for server in others})
+
+
+def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
+    """Count an answer of this round. A voter that knows no pre-votes counts as willing: the election will tell."""
+    voter, asked = pre_vote.requests.pop(sequence), s.term + 1
+    if isinstance(reply, RequestPreVoteResponse):
+        if not reply.granted:
+            s.refusals[voter] = Refusal(asked, reply.term)
+            if reply.term > asked:
+                _catch_up(s, reply.term, now)
+            return
+    elif not (isinstance(reply, str) and UNEXPECTED_COMMAND in reply):
+        return
+    pre_vote.granted.add(voter)
+    if _is_quorum(s, pre_vote.granted) and may_stand(s):
+        s.timer_at = max(s.timer_at, _soon(s, now))
+        _stand(s)
+
+
+def _catch_up(s: State, term: int, now: float) -> None:
+    """A voter is in a later term, which may have no leader either. Pre-votes disturb none: ask again soon."""
+    again = s.config.pre_vote and _campaigns(s)
+    become_follower(s, now, term)
+    if again:
+        s.timer_at = _soon(s, now)
+
+
+def _stand(s: State) -> None:
+    """Begin a term and ask for votes."""
+    clear_leader(s)
+    s.role = Role.CANDIDATE
+    set_term(s, s.term + 1)
+    s.vote_term, s.voted_for, s.voted_id = s.term, s.address_bytes, s.me.id
+    s.votes.clear()
+    s.vote_requests.clear()
     s.event("raft_candidate", address=s.me.address, term=s.term)
     message = RequestVoteRequest(
         **messages.header(s),
@@ -117,7 +177,7 @@ def _stand(s: State, now: float, *, last_leader: str = "", from_transfer: bool =
         candidate=s.address_bytes,
         last_log_index=s.log.last,
         last_log_term=s.log.last_term,
-        leadership_transfer=from_transfer,
+        leadership_transfer=s.from_transfer,
     )
     for server in voters(s.latest):
         if server.id != s.me.id:
@@ -137,7 +197,7 @@ def vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) 
     if voter is not None and not reply.granted:
         s.refusals[voter] = Refusal(s.term, reply.term)
     if reply.term > s.term:
-        become_follower(s, now, reply.term)
+        _catch_up(s, reply.term, now)
         return
     if voter is None or s.role is not Role.CANDIDATE or not reply.granted or reply.term != s.term:
         return
@@ -164,6 +224,7 @@ def vote_request(s: State, token: int, request: RequestVoteRequest, now: float) 
     granted, durable = _decide(s, request, candidate, candidate_id, now)
     if granted:
         s.trusted_contact = s.last_contact = now
+        s.pre_vote = None
     response = RequestVoteResponse(**messages.header(s), term=s.term, granted=granted)
     s.reply(token, response, wait=not durable)
 
@@ -230,13 +291,15 @@ def _log_is_up_to_date(s: State, term: int, index: int) -> bool:
 
 
 def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: float) -> None:
-    """Section 16: say whether we would vote; our term, vote and timers stay."""
+    """Say whether we would vote; our term and vote stay."""
+    address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     known = _find(s, candidate_id)
     configured = bool(servers_of(s.latest))
     granted = (
         (known is not None or not configured)
-        and not protected(s, (request.addr or b"").decode("utf-8", "replace"), now)
+        and not protected(s, address, now)
+        and not bound(s, address, now)
         and request.term >= s.term
         and (known is None or known.suffrage == Suffrage.VOTER)
         and _log_is_up_to_date(s, request.last_log_term, request.last_log_index)
@@ -250,7 +313,7 @@ def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) ->
     # A delayed one of an earlier leader must not depose the present one (raft 1.3 does not say who sends: obey).
     outdated = bool(sender and s.leader_address and sender != s.leader_address)
     if s.role is not Role.LEADER and may_stand(s) and not outdated:
-        _stand(s, now, last_leader=s.leader_address, from_transfer=True)
+        _campaign(s, now, last_leader=s.leader_address, from_transfer=True)
     # The answer may leave before our vote is durable, it tells of neither term nor vote.
     s.reply(token, TimeoutNowResponse(**messages.header(s)))
 
@@ -274,9 +337,9 @@ def refused(s: State, server_id: str, now: float) -> None:
 
 def reachable(s: State, server_id: str, now: float) -> None:
     """A voter that could not be asked before is there: it may be the one whose vote is missing."""
-    if s.role is Role.CANDIDATE and not s.quick_tries and find(s.latest, server_id) is not None:
+    if _campaigns(s) and not s.quick_tries and find(s.latest, server_id) is not None:
         s.quick_tries = TRIES_AT_RETURN
-        s.timer_at = min(s.timer_at, now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s)))
+        s.timer_at = min(s.timer_at, _soon(s, now))
 
 
 def started(s: State, now: float) -> None:

@@ -35,6 +35,7 @@ def start(s: State, now: float) -> None:
     s.role = Role.LEADER
     s.from_transfer = False
     s.quick_tries = 0
+    s.pre_vote = None
     s.leader_address, s.leader_id = s.me.address, s.me.id
     s.term_start = s.log.last + 1
     s.peers.clear()

@@ -13,6 +13,7 @@ def set_term(s: State, term: int) -> None:
     assert term > s.term, (term, s.term)
     s.term = term
     s.hard_dirty = True
+    s.pre_vote = None
 
 
 def clear_leader(s: State) -> None:
@@ -36,6 +37,7 @@ def heard_leader(s: State, now: float) -> None:
     s.bound_until = now + s.config.read_lease_s
     s.forget_at = None
     s.quick_tries = 0
+    s.pre_vote = None  # to stand now would be a vote against the lease that we have just renewed
     s.refusals.clear()
 
 
@@ -47,6 +49,7 @@ def become_follower(s: State, now: float, term: int | None = None) -> None:
     clear_leader(s)
     s.role = Role.FOLLOWER
     s.from_transfer = False
+    s.pre_vote = None
     s.votes.clear()
     s.vote_requests.clear()
     pipelines = [peer.server for peer in s.peers.values() if peer.pipelining]

@@ -84,6 +84,15 @@ class Ticket:
 
 
 @dataclass(slots=True)
+class PreVote:
+    """A round of pre-votes for the term after ours. Nothing of it is durable."""
+
+    granted: set[str]
+    requests: dict[int, str]
+    """Sequence -> voter's ID, of those whose answers still count."""
+
+
+@dataclass(slots=True)
 class Transfer:
     """A leadership transfer under way. `sequence` is that of the TimeoutNow, 0 before it is sent."""
 
@@ -143,6 +152,8 @@ class State:
     quick_tries: int = 0
     installing: Installing | None = None
     # candidate
+    pre_vote: PreVote | None = None
+    """The latest round, until a leader is heard, a vote is given or the term changes. `role` stays what it was."""
     votes: set[str] = field(default_factory=set)
     vote_requests: dict[int, str] = field(default_factory=dict)
     """Sequence -> voter's ID, of this election only."""

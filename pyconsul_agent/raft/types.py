@@ -38,6 +38,9 @@ from typing import Protocol
 
 from pyconsul_agent.structs.raft import Configuration, LogEntry, RaftRequest, RaftResponse, Server, SnapshotMeta
 
+UNEXPECTED_COMMAND = "unexpected command"
+"""The error text of a peer that does not know a request."""
+
 
 class Role(enum.Enum):
     """What a server is in its term."""

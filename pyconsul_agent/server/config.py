@@ -40,6 +40,7 @@ class ServerConfig:
     bootstrap: bool = False
     expect: int = 0
     raft_multiplier: int = 5
+    pre_vote: bool = True
     trailing_logs: int = 10240
     snapshot_threshold: int = 16384
     snapshot_interval_s: float = 30.0

@@ -65,7 +65,9 @@ def make_core(
     dialer = ServerDialer(env.net, local_host=config.source_host, tls=tls, datacenter=config.datacenter)
     lan, wan = make_pools(config, env, log, meters.gossip)
     raft = RaftNode(
-        config=replace(RaftConfig.scaled(config.raft_multiplier), trailing_logs=config.trailing_logs),
+        config=replace(
+            RaftConfig.scaled(config.raft_multiplier), trailing_logs=config.trailing_logs, pre_vote=config.pre_vote
+        ),
         me=config.raft_server,
         storage=storage,
         machine=machine,
@@ -76,6 +78,7 @@ def make_core(
         log=log.named("raft"),
         resolve=directory.dial_address,
         lives_at=directory.lives_at,
+        knows_pre_vote=directory.knows_pre_vote,
         fatal=fatal,
         policy=SnapshotPolicy(interval_s=config.snapshot_interval_s, threshold=config.snapshot_threshold),
         meter=meters.raft,

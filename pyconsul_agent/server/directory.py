@@ -12,7 +12,12 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from pyconsul_agent.structs.raft import Server
+from pyconsul_agent.version import PRESENTABLE
 
+PRE_VOTE_BUILD = (1, 21, 0)
+"""The earliest Consul that is known to answer pre-votes."""
+OWN_BUILDS = frozenset(presented.build for presented in PRESENTABLE.values())
+"""The `build` tags of this agent. Those of Consul's releases have a revision."""
 ALIVE = (MemberStatus.ALIVE, MemberStatus.LEAVING)
 
 
@@ -26,6 +31,7 @@ class ServerDirectory:
         self._wan: dict[str, list[ServerInfo]] = {}
         self._seen_at: dict[str, tuple[str, int]] = {}
         """Raft ID -> where that server of this datacenter was last seen alive."""
+        self._pre_voters: set[str] = set()
 
     # --- feeding ----------------------------------------------------------------------------------------------
 
@@ -37,10 +43,13 @@ class ServerDirectory:
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._lan[info.name] = info
             self._seen_at[info.id] = info.address, info.port
+            knows = info.build >= PRE_VOTE_BUILD or member.tags["build"] in OWN_BUILDS
+            (self._pre_voters.add if knows else self._pre_voters.discard)(info.id)
         else:
             self._lan.pop(info.name, None)
             if kind is MemberEventKind.REAP:
                 self._seen_at.pop(info.id, None)
+                self._pre_voters.discard(info.id)
         return info
 
     def wan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
@@ -95,6 +104,10 @@ class ServerDirectory:
     def lives_at(self, server_id: str, host: str, port: int) -> bool:
         """Whether the server with that raft ID was last seen there, alive."""
         return self._seen_at.get(server_id) == (host, port)
+
+    def knows_pre_vote(self, server_id: str) -> bool:
+        """Whether the server with that raft ID answers pre-votes, by its build when it was last seen."""
+        return server_id in self._pre_voters
 
     @property
     def lan_servers(self) -> list[ServerInfo]:

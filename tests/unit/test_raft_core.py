@@ -32,7 +32,7 @@ from pyconsul_agent.wire import msgpack
 
 SERVERS = tuple(Server(id=f"n{i}", address=f"10.0.0.{i}:8300") for i in (1, 2, 3))
 CONFIGURATION = Configuration(servers=SERVERS)
-CONFIG = RaftConfig(fast_bootstrap=False)
+CONFIG = RaftConfig(fast_bootstrap=False, pre_vote=False)
 L = b"10.0.0.2:8300"
 
 
@@ -288,7 +288,7 @@ def test_follower_without_configuration_never_stands():
 
 
 def test_votes_split_after_a_silent_leader_cost_fractions_of_a_second():
-    one = One(config=RaftConfig.scaled(5))
+    one = One(config=replace(RaftConfig.scaled(5), pre_vote=False))
     one.ask(append(2))
     while one.raft.role is Role.FOLLOWER:  # the leader is silent: stand
         one.now = one.raft.deadline
@@ -358,7 +358,7 @@ def test_proposals_of_one_turn_are_one_transaction_and_one_request():
 
 
 def test_pipeline_is_bounded():
-    config = RaftConfig(fast_bootstrap=False, inflight_requests_max=3)
+    config = replace(CONFIG, inflight_requests_max=3)
     one = One(config=config).lead().follow_up()
     for _ in range(9):
         one.raft.propose(0, b"x", one.now)
@@ -367,7 +367,7 @@ def test_pipeline_is_bounded():
 
 
 def test_proposals_are_bounded():
-    one = One(config=RaftConfig(fast_bootstrap=False, proposals_max=2)).lead()
+    one = One(config=replace(CONFIG, proposals_max=2)).lead()
     tickets = [one.raft.propose(0, b"x", one.now) for _ in range(3)]
     one.pump()
     assert isinstance(one.answers[tickets[2]].error, EnqueueTimeout)

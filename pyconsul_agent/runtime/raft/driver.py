@@ -70,6 +70,7 @@ class RaftNode:
         resolve: Callable[[Server], tuple[str, int]],
         fatal: Callable[[BaseException], None],
         lives_at: LivesAt = lambda server_id, host, port: True,
+        knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
         policy: SnapshotPolicy = DEFAULT_POLICY,
         meter: RaftMeter | None = None,
     ) -> None:
@@ -94,6 +95,7 @@ class RaftNode:
             dialer=dialer,
             resolve=resolve,
             lives_at=lives_at,
+            knows_pre_vote=knows_pre_vote,
             open_snapshot=storage.open_snapshot,
             events=self,
             log=log,

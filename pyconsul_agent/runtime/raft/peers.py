@@ -20,7 +20,7 @@ from typing import Protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import Timeout, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout, StorageError
-from pyconsul_agent.raft.types import Request
+from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Request
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSource
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.tasks import TaskOwner, together
@@ -97,9 +97,13 @@ class Peers:
         log: Log,
         answered: Answered = lambda peer, kind, entries, seconds: None,
         lives_at: LivesAt = lambda server_id, host, port: True,
+        knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
     ) -> None:
         """`answered` hears of each answer: peer, what was asked, entries in it, seconds."""
         self._lives_at = lives_at
+        self._knows_pre_vote = knows_pre_vote
+        self._nameless: set[str] = set()
+        """IDs of peers whose answers tell no ID: their raft is older than pre-votes, whatever gossip suggests."""
         self._dialed: dict[str, tuple[str, int]] = {}
         self._strangers: set[str] = set()
         """IDs of peers at whose addresses others answer."""
@@ -128,6 +132,12 @@ class Peers:
         if isinstance(request.message, InstallSnapshotRequest):
             self.tasks.start(self._send_snapshot(request, request.message), f"raft snapshot to {request.to.id}")
             return
+        if isinstance(request.message, RequestPreVoteRequest) and (
+            request.to.id in self._nameless or not self._knows_pre_vote(request.to.id)
+        ):
+            # It would log an error and close the connection.
+            asyncio.get_running_loop().call_soon(self.events.replied, request.sequence, UNEXPECTED_COMMAND)
+            return
         urgent = request.heartbeat or isinstance(request.message, RequestVoteRequest | RequestPreVoteRequest)
         key = (request.to.id, urgent)
         lane = self._lanes.get(key)
@@ -151,6 +161,7 @@ class Peers:
     def retain(self, server_ids: set[str]) -> None:
         """Close lanes to servers that are no longer members."""
         self._strangers &= server_ids
+        self._nameless &= server_ids
         for server_id in self.dial_errors.keys() - server_ids:
             del self.dial_errors[server_id]
         for key in [key for key in self._lanes if key[0] not in server_ids]:
@@ -252,6 +263,7 @@ class Peers:
         who = (answer.id or b"").decode("utf-8", "replace")
         is_right = who == server.id if who else self._lives_at(server.id, host, port)
         if is_right or server.id == server.address:  # protocol 2 has no other IDs than addresses
+            (self._nameless.discard if who else self._nameless.add)(server.id)
             if server.id in self._strangers:
                 self._strangers.discard(server.id)
                 self.dial_errors.pop(server.id, None)
@@ -380,11 +392,21 @@ class Lane:
                 await together(self._write(writer), self._read(reader, server))
         except LOST as error:
             self.peers.log.debug("raft connection ended", peer=server.id, error=describe(error))
+            if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, AnotherServer):
+                self._closed_by_peer()
         finally:
             self._deadline = None
             await close_writer(writer)
             self._after_loss()
             self.peers.ended(server)
+
+    def _closed_by_peer(self) -> None:
+        """To close a new connection at a pre-vote is how raft before 1.7 says that it knows none."""
+        first = self._in_flight[0].request if self._in_flight and not self._answered else None
+        if first is not None and isinstance(first.message, RequestPreVoteRequest):
+            self._in_flight.popleft()
+            self._answered = True
+            self.peers.events.replied(first.sequence, UNEXPECTED_COMMAND)
 
     def _after_loss(self) -> None:
         """Give what was in flight a second chance if the connection had worked, else count it lost."""

@@ -27,6 +27,7 @@ from pyconsul_agent.structs.raft import (
     InstallSnapshotResponse,
     LogEntry,
     RaftRequest,
+    RequestPreVoteRequest,
     RequestVoteRequest,
     RequestVoteResponse,
     Server,
@@ -259,6 +260,8 @@ class Judge:
         """I7: what a message promises is on the sender's disk."""
         message, hard = effect.message, node.disk.hard
         term = getattr(message, "term", 0)
+        if isinstance(message, RequestPreVoteRequest):
+            term -= 1  # it names the term after its sender's
         if isinstance(effect, Request):
             require(term <= hard.term, "I7 term not durable", node.id, term, hard)
             return

@@ -59,7 +59,7 @@ class Script:
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.config = RaftConfig()
+        self.config = RaftConfig(pre_vote=False)  # `add-nodes 3 pre_vote=1` turns them on
         self.nodes: list[Node] = []
         self.queue: list[Parcel] = []
         self.lines: list[str] = []

@@ -1,0 +1,195 @@
+"""Pre-votes: the rules, the bytes of hashicorp/raft, and peers that know none."""
+
+import asyncio
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Refusal, Request, Role
+from pyconsul_agent.serf.consul import ServerTags, server_tags
+from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.structs.member import Member, MemberEventKind
+from pyconsul_agent.structs.raft import (
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+    TimeoutNowRequest,
+)
+from pyconsul_agent.wire.raft import ReplyDecoder, RequestDecoder, encode_reply, encode_request
+from testbed.loops import run_sim
+from tests.unit.test_raft_core import CONFIG, One, append, vote
+from tests.unit.test_runtime_raft_peers import LEADER, Events, Writer, peers_of
+
+ASKING = replace(CONFIG, pre_vote=True)
+GRANT = RequestPreVoteResponse(term=2, granted=True)
+
+
+def next_round(one):
+    """Let the timer fire; the requests that leave."""
+    one.sent.clear()
+    one.now = one.raft.deadline
+    one.raft.tick(one.now)
+    one.pump()
+    return list(one.sent)
+
+
+def answer(one, request, reply):
+    """The kinds of messages that leave after this reply."""
+    one.sent.clear()
+    one.raft.received_reply(request.sequence, reply, one.now)
+    one.pump()
+    return [type(effect.message) for effect in one.sent]
+
+
+def test_a_server_that_nobody_answers_keeps_its_term_and_writes_nothing():
+    one = One(config=ASKING)
+    one.readies.clear()
+    for _ in range(30):
+        asked = next_round(one)
+        assert [(type(each.message), each.message.term) for each in asked] == [(RequestPreVoteRequest, 2)] * 2
+    assert (one.raft.term, one.raft.role) == (1, Role.CANDIDATE)
+    assert not any(ready.must_sync for ready in one.readies)
+    assert one.raft.deadline - one.now >= ASKING.election_timeout_s, "the quick tries come to an end"
+
+
+@pytest.mark.parametrize("reply", [GRANT, UNEXPECTED_COMMAND])
+def test_a_quorum_of_pre_votes_begins_an_election_and_wins_none(reply):
+    one = One(config=ASKING)
+    first, second = next_round(one)
+    assert answer(one, first, reply) == [RequestVoteRequest] * 2
+    assert answer(one, second, reply) == []
+    assert (one.raft.term, one.raft.role) == (2, Role.CANDIDATE)
+
+
+@pytest.mark.parametrize("reply", [RequestPreVoteResponse(term=2), None, "raft is already shutdown"])
+def test_refusals_losses_and_errors_are_no_pre_votes(reply):
+    one = One(config=ASKING)
+    for request in next_round(one):
+        assert answer(one, request, reply) == []
+    assert one.raft.term == 1
+
+
+@pytest.mark.parametrize("meanwhile", [append(1), vote(1), vote(2)], ids=["leader", "vote", "vote in a later term"])
+def test_a_pre_vote_is_void_once_a_leader_was_heard_or_a_vote_given(meanwhile):
+    one = One(config=ASKING)
+    first, _ = next_round(one)
+    one.ask(meanwhile)
+    assert answer(one, first, GRANT) == []
+    assert (one.raft.term, one.raft.role) == (meanwhile.term, Role.FOLLOWER)
+
+
+def test_a_late_vote_wins_the_term_while_the_next_is_asked_for():
+    one = One(config=ASKING)
+    answer(one, next_round(one)[0], GRANT)
+    slow = one.sent[0]
+    again, _ = next_round(one)
+    answer(one, slow, RequestVoteResponse(term=2, granted=True))
+    answer(one, again, replace(GRANT, term=3))
+    assert (one.raft.term, one.raft.role) == (2, Role.LEADER)
+
+
+def test_a_later_term_is_learned_from_a_refusal_and_asked_beyond_soon():
+    one = One(config=ASKING)
+    answer(one, next_round(one)[0], RequestPreVoteResponse(term=7))
+    assert one.raft.refusals == {"n2": Refusal(2, 7)}
+    assert one.raft.deadline - one.now < 0.4
+    assert next_round(one)[0].message.term == 8
+
+
+def test_a_transfer_asks_no_pre_votes_and_its_loser_follows_the_winner():
+    one = One(config=ASKING)
+    one.ask(TimeoutNowRequest(protocol_version=3))
+    assert one.raft.term == 2
+    one.now = one.raft.deadline - 0.01
+    one.ask(append(2))
+    assert next_round(one) == []
+    assert one.raft.role is Role.FOLLOWER
+
+
+def test_no_pre_vote_is_given_while_a_lease_from_before_a_restart_may_run():
+    one = One(disk=One().disk)
+    request = RequestPreVoteRequest(protocol_version=3, id=b"n3", addr=b"x", term=2, last_log_index=1, last_log_term=1)
+    assert not one.ask(request).granted
+    one.now += CONFIG.read_lease_s
+    assert one.ask(request).granted
+
+
+def test_the_bytes_are_those_of_hashicorp_raft():
+    path = Path(__file__).parents[2] / "conformance/vectors/raft/pre_vote.json"
+    recorded = {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
+    ours, theirs = ({"protocol_version": 3, "id": b"n%d" % n, "addr": b"127.0.0.%d:8300" % n} for n in (1, 2))
+    asked = next_round(One(config=ASKING))[0].message
+    for name, request in {"our_request": replace(asked, **ours), "their_request": replace(asked, **theirs)}.items():
+        requests = RequestDecoder()
+        requests.feed(recorded[name])
+        assert (requests.next(), encode_request(request)) == (request, recorded[name])
+    for name, reply in {
+        "our_grant": replace(GRANT, **ours),
+        "their_grant": replace(GRANT, **theirs),
+        "their_refusal": replace(GRANT, **theirs, granted=False),
+    }.items():
+        replies = ReplyDecoder()
+        replies.feed(recorded[name])
+        assert (replies.next(RequestPreVoteRequest), encode_reply("", reply)) == (("", reply), recorded[name])
+
+
+@pytest.mark.parametrize(
+    ("build", "knows"),
+    [
+        ("1.8.7:", False),
+        ("1.10.11:abcdef12", False),
+        ("1.16.4:abcdef12", False),
+        ("1.21.0:abcdef12", True),
+        ("1.10.11:", True),
+    ],
+)
+def test_the_build_tells_who_is_asked_also_after_it_failed(build, knows):
+    directory = ServerDirectory("dc1", "me")
+    tags = server_tags(ServerTags(datacenter="dc1", node_id="n1", build=build, port=8300))
+    member = Member(name="other", address="10.0.0.1", port=8301, tags=tags)
+    for kind, expected in (
+        (MemberEventKind.JOIN, knows),
+        (MemberEventKind.FAILED, knows),
+        (MemberEventKind.REAP, False),
+    ):
+        directory.lan_event(kind, member)
+        assert directory.knows_pre_vote("n1") is expected
+
+
+class Old(Writer):
+    """Raft 1.3: it answers votes without its ID, and closes the connection at a pre-vote."""
+
+    def __init__(self):
+        self.types = []
+
+    async def open(self, protocol, host, port, *, timeout_s):
+        self.reader = asyncio.StreamReader()
+        return self.reader, self
+
+    def write(self, data):
+        self.types.append(data[0])
+        if data[0] == 4:
+            self.reader.feed_eof()
+        else:
+            self.reader.feed_data(encode_reply("", RequestVoteResponse()))
+
+    async def drain(self):
+        pass
+
+
+@pytest.mark.parametrize(("by_gossip", "types"), [(False, [1]), (True, [4, 1])])
+def test_an_old_peer_is_not_asked_or_once_if_its_build_misleads(by_gossip, types):
+    async def scene(world):
+        host, events = Old(), Events()
+        peers = peers_of(host, events, knows_pre_vote=lambda server_id: by_gossip)
+        for sequence, message in enumerate((RequestPreVoteRequest(), RequestVoteRequest(), RequestPreVoteRequest())):
+            peers.send(Request(sequence, LEADER, message))
+            await asyncio.sleep(1)
+        assert events.replies == [(0, UNEXPECTED_COMMAND), (1, RequestVoteResponse()), (2, UNEXPECTED_COMMAND)]
+        assert host.types == types
+        await peers.close()
+
+    run_sim(1, scene)
