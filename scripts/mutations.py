@@ -77,6 +77,7 @@ MUTANTS = (
     Mutant("pre_vote_against_a_lease", "raft/election.py", "        and not bound(s, address, now)\n", "", "pre-vote"),
     Mutant("loser_of_a_transfer_stands_against_a_lease", "raft/election.py", "if s.role is Role.CANDIDATE and s.leader_address:", "if False:", "pre-vote"),
     Mutant("old_peer_blocks_every_pre_vote", "runtime/raft/peers.py", "                self._closed_by_peer()", "                pass", "pre-vote"),
+    Mutant("rival_hurries_us_into_a_lease", "raft/election.py", "min(s.timer_at, max(now, s.bound_until))", "now", "pre-vote"),
     # --- one cluster at any address -------------------------------------------------------------------------------
     Mutant("vote_for_an_address_given_twice", "raft/election.py", "if s.voted_for == candidate and s.voted_id == candidate_id:", "if s.voted_for == candidate:"),
     Mutant("vote_refused_for_an_uncommitted_removal", "raft/election.py", "for _, configuration in reversed(s.configurations))", "for configuration in [s.latest])"),

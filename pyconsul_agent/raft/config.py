@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+SILENCE_MIN_S = 1.2
+"""No shorter silence ends a leadership: a machine may stall for a second, just before a heartbeat is due."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
@@ -41,9 +44,12 @@ class RaftConfig:
 
     @staticmethod
     def scaled(multiplier: int) -> RaftConfig:
-        """Consul's timing for `performance.raft_multiplier` = 1..10."""
+        """Consul's timing for `performance.raft_multiplier` = 1..10.
+
+        compat: at 1 and 2 Consul gives up before SILENCE_MIN_S. Reads do not depend on it, they have their own lease.
+        """
         return RaftConfig(
-            heartbeat_timeout_s=1.0 * multiplier,
+            heartbeat_timeout_s=max(1.0 * multiplier, SILENCE_MIN_S),
             election_timeout_s=1.0 * multiplier,
-            leader_lease_timeout_s=0.5 * multiplier,
+            leader_lease_timeout_s=max(0.5 * multiplier, SILENCE_MIN_S),
         )

@@ -25,7 +25,10 @@ from pyconsul_agent.structs.raft import (
     TimeoutNowResponse,
 )
 
-EVIDENCE_DELAY_S = (0.05, 0.15)
+EVIDENCE_DELAY_S = 0.005
+"""For the last message of a leader, which reaches its followers at slightly different times."""
+TURN_S = 0.05
+"""Between the candidacies of those who saw the same death."""
 QUICK_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
 QUICK_TRIES = 10
@@ -155,7 +158,7 @@ def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftRespon
 
 
 def _catch_up(s: State, term: int, now: float) -> None:
-    """A voter is in a later term, which may have no leader either. Pre-votes disturb none: ask again soon."""
+    """Another is in a later term, which may have no leader either. Pre-votes disturb none: ask again soon."""
     again = s.config.pre_vote and _campaigns(s)
     become_follower(s, now, term)
     if again:
@@ -242,7 +245,7 @@ def _decide(
     if request.term < s.term:
         return False, True
     if request.term > s.term:
-        become_follower(s, now, request.term)
+        _catch_up(s, request.term, now)
     if known is not None and known.suffrage != Suffrage.VOTER:
         return _refuse(s, address)
     if s.vote_term == s.term and s.voted_for:
@@ -305,6 +308,19 @@ def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: 
         and _log_is_up_to_date(s, request.last_log_term, request.last_log_index)
     )
     s.reply(token, RequestPreVoteResponse(**messages.header(s), term=max(s.term, request.term), granted=granted))
+    if s.quick_tries and not s.leader_address and known is not None:
+        _take_turns(s, request, known.id, now, granted=granted)
+
+
+def _take_turns(s: State, request: RequestPreVoteRequest, rival: str, now: float, *, granted: bool) -> None:
+    """Two want to be elected. So that votes are not split, the newer log goes first, then the lower ID."""
+    theirs, ours = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
+    if granted:
+        s.timer_at = max(s.timer_at, _soon(s, now))
+        if s.pre_vote is not None and (theirs > ours or rival < s.me.id):
+            s.pre_vote.requests.clear()
+    elif theirs < ours and s.role is Role.FOLLOWER:
+        s.timer_at = min(s.timer_at, max(now, s.bound_until))
 
 
 def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) -> None:
@@ -319,17 +335,22 @@ def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) ->
 
 
 def refused(s: State, server_id: str, now: float) -> None:
-    """The server's process is gone. If it led us: forget it and stand soon.
+    """The server's process is gone. If it led us: forget it and stand soon, in the order of IDs.
 
     Its lease counts from before our last contact, so nothing is forgotten until that has run out: a wrong suspicion
     then cannot make its default reads stale (promise P3).
     """
     if not s.config.evidence_elections or s.role is not Role.FOLLOWER or not s.leader_id or s.leader_id != server_id:
         return
+    if s.forget_at is not None:
+        return
     safe = max(now, s.bound_until)
     s.forget_at = safe
     s.quick_tries = QUICK_TRIES  # several who saw it may split the votes: do not wait a whole election timeout then
-    s.timer_at = min(s.timer_at, safe + s.rng.uniform(*EVIDENCE_DELAY_S))
+    # The others are bound too. They heard it last before its death, and at most one heartbeat after us.
+    all_free = max(safe, min(now + s.config.read_lease_s, s.bound_until + 2 * replication.HEARTBEAT_S))
+    turn = sum(server.id < s.me.id for server in s.voting() if server.id != server_id)
+    s.timer_at = all_free + EVIDENCE_DELAY_S + turn * TURN_S
     if safe <= now:
         s.trusted_contact = None
         clear_leader(s)

@@ -193,3 +193,41 @@ def test_an_old_peer_is_not_asked_or_once_if_its_build_misleads(by_gossip, types
         await peers.close()
 
     run_sim(1, scene)
+
+
+def rival(last_index):
+    return RequestPreVoteRequest(
+        protocol_version=3, id=b"n3", addr=b"x", term=2, last_log_index=last_index, last_log_term=1
+    )
+
+
+@pytest.mark.parametrize(("last_index", "term"), [(1, 2), (2, 1)])
+def test_of_two_who_ask_at_once_the_newer_log_stands_then_the_lower_id(last_index, term):
+    one = One(config=ASKING)
+    _, to_rival = next_round(one)
+    assert one.ask(rival(last_index)).granted
+    answer(one, to_rival, GRANT)
+    assert one.raft.term == term
+
+
+def test_who_refuses_an_older_log_asks_at_once():
+    one = One(config=ASKING)
+    next_round(one)
+    assert not one.ask(rival(0)).granted
+    assert one.raft.deadline == one.now
+
+
+def test_a_rival_hurries_nobody_whom_a_lease_still_binds():
+    one = One(config=ASKING)
+    one.ask(append(1))
+    one.raft.peer_refused("n2", one.now)
+    one.ask(vote(2, index=0))  # of the leader itself: refused, and the leader is forgotten
+    one.ask(rival(0))
+    assert one.raft.deadline >= one.now + ASKING.read_lease_s
+
+
+def test_a_candidate_that_an_older_log_outranks_asks_again_soon():
+    one = One(config=ASKING)
+    answer(one, next_round(one)[0], GRANT)
+    assert not one.ask(vote(3, index=0)).granted
+    assert one.raft.deadline - one.now < 0.4

@@ -52,7 +52,9 @@ IN_FLIGHT_MAX = 256
 BACK_OFF_MIN_S = 0.02
 BACK_OFF_MAX_S = 0.5
 """A peer that came back is dialed within this, so the bound is short; a SYN is cheap."""
-PROBE_PAUSE_S = 0.05
+PROBE_PAUSE_S = 0.005
+PROBE_DIAL_S = 0.1
+"""Both double with each probe. The kernel would repeat a lost SYN only after a second."""
 PROBE_WATCH_S = 0.5
 PROBES_MAX = 8
 READ_BYTES = 64 * 1024
@@ -209,16 +211,17 @@ class Peers:
         only a connection that stays says that the server lives.
         """
         try:
-            for _ in range(PROBES_MAX):
-                if self._open.get(server.id) or await self._is_there(server):
+            for attempt in range(PROBES_MAX):
+                dial_s = min(PROBE_DIAL_S * 2**attempt, DIAL_TIMEOUT_S)
+                if self._open.get(server.id) or await self._is_there(server, dial_s):
                     return
-                await asyncio.sleep(PROBE_PAUSE_S)
+                await asyncio.sleep(PROBE_PAUSE_S * 2**attempt)
         finally:
             self._probing.discard(server.id)
 
-    async def _is_there(self, server: Server) -> bool:
+    async def _is_there(self, server: Server, dial_s: float) -> bool:
         try:
-            reader, writer = await self.connect(server)
+            reader, writer = await self.connect(server, dial_s)
         except DialRefused as error:
             self.log.debug("raft probe failed", peer=server.id, error=str(error))
             return True  # told as evidence; there is nothing more to learn
@@ -236,12 +239,14 @@ class Peers:
             await close_writer(writer)
         return False
 
-    async def connect(self, server: Server) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def connect(
+        self, server: Server, timeout_s: float = DIAL_TIMEOUT_S
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Dial. A refused dial while no connection with the server is left is evidence of its end."""
         try:
             host, port = self._resolve(server)
             self._dialed[server.id] = host, port
-            dialed = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=DIAL_TIMEOUT_S)
+            dialed = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=timeout_s)
         except LOST as error:
             self.dial_errors[server.id] = describe(error)
             if isinstance(error, DialRefused) and not self._open.get(server.id):
@@ -360,10 +365,10 @@ class Lane:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
+            await self._pause()  # first: a lane that has been idle since its failure dials at once
             while not self._queue:
                 self._wake.clear()
                 await self._wake.wait()
-            await self._pause()
             server = self.peers.server(self.server_id)
             try:
                 async with timeout(None) as self._dial:
