@@ -135,6 +135,10 @@ class LeadershipLost(RaftError):
         super().__init__(text)
 
 
+class NoSuccessor(RaftError):
+    """Those who could take leadership over are leaving themselves; the leader leads on."""
+
+
 class LeadershipTransferInProgress(RaftError):
     """The leader is handing over and takes no proposals; nothing was done."""
 

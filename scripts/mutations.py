@@ -15,6 +15,7 @@ SUITES = {
     "driver": ("test_runtime_raft", "test_runtime_raft_peers", "test_runtime_raft_storage", "test_runtime_raft_real"),
     "peers": ("test_runtime_raft_peers", "test_runtime_raft"),
     "pre-vote": ("test_raft_pre_vote",),
+    "failover": ("test_raft_failover", "test_server_departure", "../sim/test_elections"),
     "restart": ("test_raft_restart",),
     "wire": ("test_wire_raft",),
     "state": ("test_state_rules", "test_conformance_vectors", "test_fsm_snapshot"),
@@ -78,6 +79,9 @@ MUTANTS = (
     Mutant("loser_of_a_transfer_stands_against_a_lease", "raft/election.py", "if s.role is Role.CANDIDATE and s.leader_address:", "if False:", "pre-vote"),
     Mutant("old_peer_blocks_every_pre_vote", "runtime/raft/peers.py", "                self._closed_by_peer()", "                pass", "pre-vote"),
     Mutant("rival_hurries_us_into_a_lease", "raft/election.py", "min(s.timer_at, max(now, s.bound_until))", "now", "pre-vote"),
+    Mutant("leaver_stands_first", "raft/election.py", "if s.leaving and not s.deferred:", "if False:", "failover"),
+    Mutant("leavers_never_stand", "raft/election.py", "if s.leaving and not s.deferred:", "if s.leaving:", "failover"),
+    Mutant("leadership_handed_to_a_leaver", "raft/election.py", "if s.leaving and sender:", "if False:", "failover"),
     # --- one cluster at any address -------------------------------------------------------------------------------
     Mutant("vote_for_an_address_given_twice", "raft/election.py", "if s.voted_for == candidate and s.voted_id == candidate_id:", "if s.voted_for == candidate:"),
     Mutant("vote_refused_for_an_uncommitted_removal", "raft/election.py", "for _, configuration in reversed(s.configurations))", "for configuration in [s.latest])"),

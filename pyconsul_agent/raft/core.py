@@ -99,7 +99,7 @@ class Raft:
         elif isinstance(reply, RequestVoteResponse):
             election.vote_reply(s, sequence, reply, now)
         elif s.role is Role.LEADER:
-            if not transfer.replied(s, sequence, reply if isinstance(reply, str) else None):
+            if not transfer.replied(s, sequence, reply if isinstance(reply, str) else None, now):
                 replication.replied(s, sequence, reply, now)
         elif not isinstance(reply, str | None):
             return
@@ -170,6 +170,10 @@ class Raft:
     def transfer(self, now: float, target: str = "") -> int:
         """Hand leadership to the server with ID `target`, or the voter that is furthest; answered when handed over."""
         return transfer.start(self._s, target, now)
+
+    def leave(self) -> None:
+        """This server is on its way out: it declines transfers, and stands only after the others could."""
+        self._s.leaving = True
 
     def verify(self, now: float) -> int:
         """Prove leadership by a round of heartbeats sent after this call; `Answer.index` is the commit index then."""

@@ -12,7 +12,7 @@ from pyconsul_agent.raft import messages, replication
 from pyconsul_agent.raft.quorum import find, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
 from pyconsul_agent.raft.state import PreVote, State
-from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Refusal, Role
+from pyconsul_agent.raft.types import LEAVING, UNEXPECTED_COMMAND, Refusal, Role
 from pyconsul_agent.structs.raft import (
     RaftResponse,
     RequestPreVoteRequest,
@@ -29,6 +29,7 @@ EVIDENCE_DELAY_S = 0.005
 """For the last message of a leader, which reaches its followers at slightly different times."""
 TURN_S = 0.05
 """Between the candidacies of those who saw the same death."""
+LEAVER_DELAY_S = 0.5
 QUICK_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
 QUICK_TRIES = 10
@@ -65,6 +66,11 @@ def tick(s: State, now: float) -> None:
         if not s.no_peers_told:
             s.no_peers_told = True
             s.event("raft_no_peers")
+        return
+    if s.leaving and not s.deferred:
+        # Later, not never: ours may be the only log that can win, or all may be leaving.
+        s.deferred = True
+        s.timer_at = now + (LEAVER_DELAY_S if s.quick_tries else timeout)
         return
     # Others who noticed may split the votes with us: that must not cost an election timeout, up to 10 s by default.
     s.quick_tries = QUICK_TRIES
@@ -326,6 +332,9 @@ def _take_turns(s: State, request: RequestPreVoteRequest, rival: str, now: float
 def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) -> None:
     """Stand at once, with the flag that overrides stickiness, for this one election."""
     sender = (request.addr or b"").decode("utf-8", "replace")
+    if s.leaving and sender:  # raft 1.3 would ask nobody else: there we take over, and hand on
+        s.reply(token, TimeoutNowResponse(**messages.header(s)), LEAVING)
+        return
     # A delayed one of an earlier leader must not depose the present one (raft 1.3 does not say who sends: obey).
     outdated = bool(sender and s.leader_address and sender != s.leader_address)
     if s.role is not Role.LEADER and may_stand(s) and not outdated:

@@ -37,6 +37,7 @@ def heard_leader(s: State, now: float) -> None:
     s.bound_until = now + s.config.read_lease_s
     s.forget_at = None
     s.quick_tries = 0
+    s.deferred = False
     s.pre_vote = None  # to stand now would be a vote against the lease that we have just renewed
     s.refusals.clear()
 

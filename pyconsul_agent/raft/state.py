@@ -100,6 +100,8 @@ class Transfer:
     target: str
     until: float
     sequence: int = 0
+    others: list[str] = field(default_factory=list)
+    """Who is asked next if the target is leaving."""
 
 
 @dataclass(slots=True)
@@ -150,6 +152,9 @@ class State:
     forget_at: float | None = None
     no_peers_told: bool = False
     quick_tries: int = 0
+    leaving: bool = False
+    deferred: bool = False
+    """Being about to leave, we have let the others stand first since a leader was last heard."""
     installing: Installing | None = None
     # candidate
     pre_vote: PreVote | None = None

@@ -5,11 +5,11 @@ Choose a target, take no proposals, catch it up, tell it to stand at once (Timeo
 
 from __future__ import annotations
 
-from pyconsul_agent.errors import LeadershipTransferInProgress, NotLeader, RaftError
-from pyconsul_agent.raft import messages
+from pyconsul_agent.errors import LeadershipTransferInProgress, NoSuccessor, NotLeader, RaftError
+from pyconsul_agent.raft import messages, replication
 from pyconsul_agent.raft.quorum import is_voter, voters
 from pyconsul_agent.raft.state import State, Transfer
-from pyconsul_agent.raft.types import Role
+from pyconsul_agent.raft.types import LEAVING, Role
 
 
 def start(s: State, target: str, now: float) -> int:
@@ -21,19 +21,19 @@ def start(s: State, target: str, now: float) -> int:
     if s.transfer is not None:
         s.answer(ticket, 0, LeadershipTransferInProgress())
         return ticket
-    target = target or _furthest(s)
+    target, *others = [target] if target else _furthest_first(s) or [""]
     if target == s.me.id:
         s.answer(ticket, 0, RaftError("cannot transfer leadership to itself"))
     elif target not in s.peers or not is_voter(s.latest, target):
         s.answer(ticket, 0, RaftError("cannot find peer"))
     else:
-        s.transfer = Transfer(ticket, target, now + s.config.election_timeout_s)
+        s.transfer = Transfer(ticket, target, now + s.config.election_timeout_s, others=others)
     return ticket
 
 
-def _furthest(s: State) -> str:
+def _furthest_first(s: State) -> list[str]:
     others = [s.peers[server.id] for server in voters(s.latest) if server.id != s.me.id]
-    return max(others, key=lambda peer: peer.match).server.id if others else ""
+    return [peer.server.id for peer in sorted(others, key=lambda peer: (peer.heartbeat_failures > 0, -peer.match))]
 
 
 def step(s: State, now: float) -> None:
@@ -55,16 +55,26 @@ def tick(s: State, now: float) -> None:
         _fail(s, "leadership transfer timeout")
 
 
-def replied(s: State, sequence: int, error: str | None) -> bool:
+def replied(s: State, sequence: int, error: str | None, now: float) -> bool:
     """An answer to our TimeoutNow; a lost one may have been obeyed all the same, so it only waits."""
     if s.transfer is None or s.transfer.sequence != sequence:
         return False
-    if error:
+    if error == LEAVING:
+        _ask_next(s, s.transfer, now)
+    elif error:
         _fail(s, f"failed to make TimeoutNow RPC to {s.transfer.target}: {error}")
     return True
 
 
-def _fail(s: State, reason: str) -> None:
+def _ask_next(s: State, transfer: Transfer, now: float) -> None:
+    able = [other for other in transfer.others if is_voter(s.latest, other) and replication.answers(s, other, now)]
+    if able:
+        s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:])
+    else:
+        _fail(s, f"cannot transfer leadership to {transfer.target}: {LEAVING}", NoSuccessor)
+
+
+def _fail(s: State, reason: str, kind: type[RaftError] = RaftError) -> None:
     assert s.transfer is not None
-    s.answer(s.transfer.ticket, 0, RaftError(reason))
+    s.answer(s.transfer.ticket, 0, kind(reason))
     s.transfer = None

@@ -11,6 +11,7 @@ The core (`raft.core.Raft`) is a state machine without clock, disk or network:
     raft.propose(kind, data, now, extensions, appended_at) -> ticket
     raft.change(change, now) -> ticket         membership
     raft.transfer(now, target) -> ticket       leadership transfer
+    raft.leave()                               this server is on its way out: others are to lead
     raft.verify(now) -> ticket                 a round of heartbeats that proves leadership
     raft.snapshot_taken(meta, now)             the driver stored a snapshot; the log may be cut
     raft.begin_restore(now) / restored(meta, now)   a user's snapshot replaces the state machine
@@ -40,6 +41,8 @@ from pyconsul_agent.structs.raft import Configuration, LogEntry, RaftRequest, Ra
 
 UNEXPECTED_COMMAND = "unexpected command"
 """The error text of a peer that does not know a request."""
+LEAVING = "server is leaving"
+"""Ours: the error text with which a TimeoutNow is declined."""
 
 
 class Role(enum.Enum):

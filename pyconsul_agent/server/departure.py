@@ -8,7 +8,8 @@ from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import RaftError, RPCError
+from pyconsul_agent.errors import NoSuccessor, RaftError, RPCError
+from pyconsul_agent.runtime.tasks import TaskOwner
 from pyconsul_agent.server.seams import Membership
 from pyconsul_agent.structs.raft import Suffrage
 
@@ -37,6 +38,9 @@ class Consensus(Membership, Protocol):
     @property
     def is_leader(self) -> bool: ...
 
+    def leave(self) -> None:
+        """Let others lead from now on, if any can."""
+
 
 class Departure:
     """The leave of one server. `node_id` and `address` (`ip:port`) are its own."""
@@ -58,8 +62,17 @@ class Departure:
         for the removal, which can be in vain when those who stay have no quorum: `docker stop` gives 10 s in all.
         """
         patience_ends = self._clock.monotonic() + PATIENCE_S
+        self._consensus.leave()
         if self._consensus.is_leader and self._voters() > 1:
             await self._hand_over()
+        tasks = TaskOwner(self._log)
+        tasks.start(self._hand_on(), "leadership of a leaving server")
+        try:
+            await self._withdraw(pools, on_left, patience_ends)
+        finally:
+            await tasks.close()
+
+    async def _withdraw(self, pools: Sequence[Pool], on_left: Callable[[], None], patience_ends: float) -> None:
         drained_at = self._clock.monotonic() + self._drain_s
         were_in = await self._begin(pools)
         on_left()
@@ -80,12 +93,25 @@ class Departure:
     async def _hand_over(self) -> None:
         try:
             await self._consensus.transfer_leadership()
+        except NoSuccessor:
+            self._log.info("the other servers are leaving too, keeping leadership")
         except (RaftError, RPCError) as error:
             self._log.error("failed to transfer leadership, removing the server", error=str(error))
             try:
                 await self._consensus.remove_server(self._node_id)
             except (RaftError, RPCError) as failure:  # NotLeader when the reign ended meanwhile, among others
                 self._log.error("failed to remove ourself as raft peer", error=str(failure))
+
+    async def _hand_on(self) -> None:
+        """Give away a leadership that is won meanwhile: no leader removes itself for having left. Until cancelled."""
+        while True:
+            led = self._consensus.is_leader
+            await asyncio.sleep(REMOVAL_POLL_S)
+            if self._consensus.is_leader and not led and self._voters() > 1:
+                try:
+                    await self._consensus.transfer_leadership()
+                except (RaftError, RPCError) as error:
+                    self._log.warn("elected while leaving, and failed to transfer leadership", error=str(error))
 
     async def _removed(self, deadline: float) -> None:
         """Wait until the configuration no longer holds us, or the time for it is over."""

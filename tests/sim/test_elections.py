@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.sim.test_cluster import run_example
+from tests.sim.test_named_moves import IMAGE, one_cluster
 
 
 @pytest.mark.parametrize("disabled", [False, True])
@@ -22,3 +23,34 @@ def test_a_server_that_was_cut_off_costs_an_election_only_with_raft_prevote_disa
         run.cluster.complaints.clear()
 
     run_example(scenario, raft_prevote_disabled=disabled)
+
+
+@pytest.mark.parametrize("which", [0, 1])
+def test_when_the_leader_and_another_leave_together_the_third_leads_on(which):
+    async def scenario(run):
+        stays = [node for node in run.cluster.servers if not node.is_leader][which]
+        elected = []
+        run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
+        await asyncio.gather(*(node.leave() for node in run.cluster.servers if node is not stays))
+        assert elected == [stays.name]
+        await run.put(stays.name, "key", "value")
+        run.cluster.complaints.clear()
+
+    run_example(scenario)
+
+
+def test_servers_that_all_leave_at_once_elect_nobody_and_return_as_one_cluster():
+    async def scenario(run):
+        await run.put("client1", "key", "value")
+        elected = []
+        run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
+        async with asyncio.timeout(10):
+            await asyncio.gather(*(node.leave() for node in run.cluster.servers))
+        assert elected == []
+        for node in run.cluster.servers:
+            node.start()
+        await one_cluster(run)
+        assert await run.get("server1", "key", "&consistent") == "value"
+        run.cluster.complaints.clear()
+
+    run_example(scenario, **IMAGE)

@@ -68,6 +68,24 @@ def test_a_stall_of_a_second_costs_no_election(who):
     simulate(scenario, clean=False, count=3, config=RaftConfig.scaled(1))
 
 
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.parametrize("leavers", [(2,), (3,), (2, 3)])
+def test_a_leaving_server_is_elected_only_if_no_other_can_be(fault, leavers):
+    async def scenario(cluster):
+        leader = await cluster.boot()
+        assert leader is cluster[1]
+        await cluster.write(b"x")
+        await cluster.level()
+        for number in leavers:
+            cluster[number].node.leave()
+        getattr(leader.process, fault)()
+        successor = await cluster.leader(without=[leader], within_s=1 if fault == "kill" else 4)
+        assert successor.number not in leavers or len(leavers) == 2
+        leader.kill()
+
+    simulate(scenario, clean=False, count=3)
+
+
 def test_a_lost_syn_does_not_hide_a_death_for_a_second():
     class Deaf(Dying):
         async def open(self, protocol, host, port, *, timeout_s):

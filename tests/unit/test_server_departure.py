@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.errors import LeadershipLost, NotLeader, RaftError
+from pyconsul_agent.errors import LeadershipLost, NoSuccessor, NotLeader, RaftError
 from pyconsul_agent.server.departure import REMOVAL_GRACE_S, Departure
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from testbed.loops import run_sim
@@ -24,6 +24,9 @@ class Consensus:
         self.removal = removal
         self.reigns_on = reigns_on
         self.asked = []
+
+    def leave(self):
+        self.leaving = True
 
     def configuration(self):
         return Configuration(servers=tuple(self.servers)), 1
@@ -100,6 +103,24 @@ def test_a_leave_ends_before_docker_kills():
         Consensus([1, 2, 3]), pools=lambda steps: [Pool(steps, name, takes_s=5.0) for name in ("wan", "lan")]
     )
     assert seconds <= 8.1
+
+
+def test_a_leader_whose_successors_all_leave_keeps_the_cluster():
+    consensus = Consensus([1, 2], transfer=NoSuccessor("leaving"), reigns_on=True)
+    leave(consensus)
+    assert consensus.leaving
+    assert consensus.asked == ["transfer"]
+
+
+def test_a_server_that_is_elected_while_it_leaves_hands_on():
+    consensus = Consensus([1, 2, 3], is_leader=False)
+
+    def pools(steps):
+        asyncio.get_running_loop().call_later(1, setattr, consensus, "is_leader", True)
+        return [Pool(steps, "lan")]
+
+    leave(consensus, pools=pools)
+    assert consensus.asked == ["transfer"]
 
 
 def test_a_lone_server_has_nobody_to_hand_over_to():

@@ -375,6 +375,11 @@ class RaftNode:
         self.check_running()
         await self._answered(self._raft.transfer(self._clock.boottime(), id))
 
+    def leave(self) -> None:
+        """This server is on its way out: others are to lead."""
+        if self.running:
+            self._raft.leave()
+
     async def _change(self, kind: str, server: Server = Server(), addresses: Mapping[str, str] | None = None) -> None:  # noqa: B008 -- frozen
         self.check_running()
         await self._answered(self._raft.change(Change(kind, server, addresses=addresses or {}), self._clock.boottime()))
