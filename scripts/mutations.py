@@ -27,6 +27,7 @@ SUITES = {
         "test_server_lock_delay",
     ),
     "reads": ("../sim/test_plain_reads_history",),
+    "storage": ("test_runtime_raft_storage",),
     "mark": ("test_runtime_raft_mark",),
     "gossip": (
         "test_swim_core",
@@ -138,6 +139,7 @@ MUTANTS = (
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),
     Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_for(error)\n", "        except Exception as error:\n            if self._unstored:\n                return await self._store_all()\n            self.stop_for(error)\n", "driver"),
     Mutant("log_without_fsync", "runtime/raft/log_file.py", "synchronous = FULL", "synchronous = OFF", "driver"),
+    Mutant("cancelled_commit_left_running", "runtime/raft/storage.py", "await self._blocking(lambda: None)", "pass", "storage"),
     Mutant("commit_after_a_failed_one", "runtime/raft/storage.py", "                self._failure = str(error)\n", "", "driver"),
     Mutant("truncation_not_stored", "runtime/raft/storage.py", 'writer.execute("DELETE FROM log WHERE idx >= ?", (truncate_from,))', "pass", "driver"),
     Mutant("hole_in_the_log_not_seen", "runtime/raft/storage.py", "if last - first + 1 != count:", "if False:", "driver"),

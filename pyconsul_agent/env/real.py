@@ -6,7 +6,6 @@ addresses in `interfaces`.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import fcntl
 import os
@@ -17,7 +16,6 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from pyconsul_agent.env.base import Env
@@ -25,6 +23,7 @@ from pyconsul_agent.env.host import RealHost
 from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
+from pyconsul_agent.env.real_worker import RealWorker
 from pyconsul_agent.env.resolver import RealResolver
 
 T = TypeVar("T")
@@ -35,17 +34,15 @@ QUEUE_MAX = 64
 class RealClock:
     """`Clock` of the operating system."""
 
-    def monotonic(self) -> float:
-        return time.monotonic()
+    # The functions themselves: one request reads the clock a dozen times.
+    monotonic = staticmethod(time.monotonic)
+    wall_ns = staticmethod(time.time_ns)
 
     def lag(self, due: float) -> float:
         return max(time.monotonic() - due, 0.0)
 
     def boottime(self) -> float:
         return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-    def wall_ns(self) -> int:
-        return time.time_ns()
 
 
 class RealFiles:
@@ -125,28 +122,6 @@ class RealFiles:
 
     def size(self, path: str) -> int:
         return os.stat(path).st_size
-
-
-class RealWorker:
-    """`Worker`: an executor with one thread and a bounded queue."""
-
-    def __init__(self, name: str, *, queue_max: int) -> None:
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix=name)
-        self._slots = asyncio.Semaphore(queue_max)
-        self._closed = False
-
-    async def __call__(self, work: Callable[[], T]) -> T:
-        async with self._slots:
-            if self._closed:
-                raise RuntimeError("the worker is closed")
-            return await asyncio.get_running_loop().run_in_executor(self._executor, work)
-
-    async def close(self) -> None:
-        if self._closed:
-            return
-        self._closed = True
-        # The join may take as long as the longest job, so it must not stop the loop; a thread of its own waits.
-        await asyncio.to_thread(self._executor.shutdown, wait=True)
 
 
 class RealBlocking:

@@ -37,6 +37,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from pyconsul_agent.structs.base import value
 from pyconsul_agent.structs.raft import Configuration, LogEntry, RaftRequest, RaftResponse, Server, SnapshotMeta
 
 UNEXPECTED_COMMAND = "unexpected command"
@@ -70,7 +71,7 @@ class HardState:
     voted_for: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Request:
     """Send `message` to `to`; hand its answer back under `sequence`.
 
@@ -97,7 +98,7 @@ class Reply:
 Outgoing = Request | Reply
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Answer:
     """The end of a ticket: `error` is None when it succeeded (for a proposal: committed at `index`)."""
 
@@ -120,7 +121,7 @@ class InstallSnapshot:
     """Keep what is replaced (the snapshot before it, entries before its index) until `settle` or `revert`."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Ready:
     """One round of effects, in the order told in the module's head."""
 
@@ -158,7 +159,7 @@ class Ready:
         )
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Done:
     """What the driver has finished: the highest index that is durable, and whether an install succeeded."""
 

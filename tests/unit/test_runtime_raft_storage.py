@@ -7,16 +7,18 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import threading
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
 
+from pyconsul_agent.env.real_worker import RealWorker
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
 from pyconsul_agent.runtime.raft import snapshot_files as raft_snapshots
 from pyconsul_agent.runtime.raft import storage as raft_storage
-from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT
+from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT, entry_of
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.structs.base import GoTime
@@ -729,3 +731,36 @@ def test_t_snapshot_vanishes(tmp_path, monkeypatch):
         await storage.close()
 
     run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("data", "extensions", "crc"),
+    [(None, None, 2137128483), (b"", b"", 1740154197), (b"data", None, 3869909154), (None, b"more", 1558579883)],
+)
+def test_the_checksums_of_format_1_stay(data, extensions, crc):
+    assert entry_of((7, 2, 0, data, extensions, b"", crc)) == LogEntry(
+        index=7, term=2, data=data, extensions=extensions
+    )
+
+
+async def test_a_cancelled_commit_ends_only_after_its_work_and_one_that_waited_never_runs(tmp_path):
+    worker, loop = RealWorker("log", queue_max=4), asyncio.get_running_loop()
+    storage = SqliteRaftStorage(str(tmp_path), blocking=worker, wall_ns=lambda: 0, log=Recorder())
+    begun, go_on, done = asyncio.Event(), threading.Event(), []
+
+    def work():
+        loop.call_soon_threadsafe(begun.set)
+        done.append(go_on.wait(60))
+
+    commit = asyncio.ensure_future(storage._exclusively(work))
+    waiting = asyncio.ensure_future(worker(work))
+    await begun.wait()
+    commit.cancel()
+    waiting.cancel()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    ended_early = commit.done()
+    go_on.set()
+    await asyncio.wait({commit, waiting})
+    await worker.close()
+    assert (ended_early, commit.cancelled(), done) == (False, True, [True])

@@ -67,6 +67,7 @@ class Applier:
         """`on_room` is called when there is room again after `room` has said that there is none."""
         self._machine = machine
         self._clock = clock
+        self._loop = asyncio.get_running_loop()  # asking for it is a system call in Python 3.11
         self._on_room = on_room
         self._full = False
         self.index = 0
@@ -86,7 +87,7 @@ class Applier:
 
     def expect(self, ticket: int, *, proposal: bool = False) -> asyncio.Future[Outcome]:
         """A future that ends with the ticket's Answer and, for a proposal, what the state machine said."""
-        future = self._tickets[ticket] = asyncio.get_running_loop().create_future()
+        future = self._tickets[ticket] = self._loop.create_future()
         if proposal:
             self._proposals.add(ticket)
         return future

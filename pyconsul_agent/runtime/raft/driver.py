@@ -23,6 +23,7 @@ from pyconsul_agent.errors import RaftError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import Change, Event, Outgoing, Ready, Refusal, Reply, Role
+from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_of
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.incoming import Incoming, OpenRequests, request_kind
@@ -47,8 +48,6 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
-TIMER_MIN_S = 1e-6
-"""The core's clock and the loop's may round differently: time must pass before the next look."""
 SHUT_DOWN = "raft is already shutdown"
 
 
@@ -117,6 +116,8 @@ class RaftNode:
         self._requests = OpenRequests()
         self._admission = Admission()
         self._watch = LeadershipWatch()
+        self._observed = Configuration()
+        self._alarm = Alarm(clock, self.kick)
 
     # -- life -----------------------------------------------------------------------------------------------------
 
@@ -151,6 +152,7 @@ class RaftNode:
             self._raft.stop(self._clock.boottime())
             self._applier.fail(RaftError(SHUT_DOWN))
             self._watch.end()
+        self._alarm.cancel()
         await self._tasks.close()
         await self._peers.close()
         await self._disk.close()
@@ -302,34 +304,32 @@ class RaftNode:
     # -- proposals ------------------------------------------------------------------------------------------------
 
     async def apply(self, kind: int, body: bytes) -> Any:
-        """Commit a command; what the state machine returned (an error it returned is a value). Raises RaftError.
-
-        A long KVS command becomes several entries. All pieces are proposed in one turn by one leader, so if each is
-        committed they are neighbors of one term and the last one's result is the command's.
-        """
+        """Commit a command; what the state machine returned (an error it returned is a value). Raises RaftError."""
         data = bytes((kind,)) + body
-        pieces = pieces_of(kind, data, self._random.getrandbits(64) if in_pieces(kind, data) else 0)
-        began = self._clock.monotonic()
-        self._meter.applied.add(len(pieces))
-        await self._admission.admit(len(pieces), len(data))
+        pieces = pieces_of(kind, data, self._random.getrandbits(64)) if in_pieces(kind, data) else [(data, None)]
+        clock, count, size = self._clock, len(pieces), len(data)
+        began = clock.monotonic()
+        self._meter.applied.add(count)
+        if not self._admission.take(count, size):
+            await self._admission.wait_and_take(count, size)
         try:
             self.check_running()
-            now, at = self._clock.boottime(), appended_at(self._clock)
-            futures = [
-                self._applier.expect(
-                    self._raft.propose(EntryType.COMMAND, piece, now, extensions, at),
-                    proposal=True,
-                )
-                for piece, extensions in pieces
-            ]
-            self.kick()
-            outcomes = [await future for future in futures]
+            now, at = clock.boottime(), appended_at(clock)
+            # All pieces are proposed in one turn by one leader, so if each is committed they are neighbors of one term
+            # and the last one's result is the command's.
+            futures = []
+            for piece, extensions in pieces:
+                ticket = self._raft.propose(EntryType.COMMAND, piece, now, extensions, at)
+                futures.append(self._applier.expect(ticket, proposal=True))
+            self._kicked.set()
+            for future in futures:
+                answer, result = await future
+                if answer.error is not None:
+                    raise answer.error
         finally:
-            self._admission.release(len(pieces), len(data))
-        for outcome in outcomes:
-            index_of(outcome)
-        self._meter.commit_time.add((self._clock.monotonic() - began) * 1000)
-        return outcomes[-1][1]
+            self._admission.release(count, size)
+        self._meter.commit_time.add((clock.monotonic() - began) * 1000)
+        return result
 
     async def barrier(self) -> None:
         """Return when everything committed before has been applied here. Raises RaftError."""
@@ -432,7 +432,6 @@ class RaftNode:
         self._kicked.set()
 
     async def _pump(self) -> None:
-        loop = asyncio.get_running_loop()
         while True:
             if not self.running:
                 return  # the disk failed: from now on not even heartbeats are answered, so that a leader notices
@@ -443,13 +442,9 @@ class RaftNode:
                 self._observe()
                 continue
             deadline = self._raft.deadline
-            pause = 0.0 if deadline is None else max(deadline - self._clock.boottime(), TIMER_MIN_S)
-            timer = None if deadline is None else loop.call_later(pause, self.kick)
-            try:
-                await self._kicked.wait()
-            finally:
-                if timer is not None:
-                    timer.cancel()
+            if deadline is not None:
+                self._alarm.no_later_than(deadline)
+            await self._kicked.wait()
             now = self._clock.boottime()
             if deadline is not None and now >= deadline:
                 self._raft.tick(now)
@@ -509,7 +504,9 @@ class RaftNode:
 
     def _observe(self) -> None:
         self._watch.look(self._raft, able=self._disk.restored.is_set())
-        self._peers.members(frozenset(server.id for server in self._raft.configuration.servers or ()))
+        if (configuration := self._raft.configuration) is not self._observed:
+            self._observed = configuration
+            self._peers.members(frozenset(server.id for server in configuration.servers or ()))
 
     # -- what peers tell ------------------------------------------------------------------------------------------
 

@@ -72,23 +72,23 @@ _INSERTS = ["INSERT INTO log VALUES " + ", ".join([_ROW_MARKS] * count) for coun
 
 def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
     """At most ROWS_PER_STATEMENT entries, in one statement."""
+    values: list[object] = []
+    for entry in entries:
+        index, term, kind, data, extensions = entry.index, entry.term, int(entry.type), entry.data, entry.extensions
+        appended = encode_time(entry.appended_at)
+        values += (index, term, kind, data, extensions, appended, _crc(index, term, kind, data, extensions, appended))
     if entries:
-        connection.execute(_INSERTS[len(entries)], [value for entry in entries for value in _row(entry)])
+        connection.execute(_INSERTS[len(entries)], values)
 
 
 _KEYS = struct.Struct(">QQB")
 
 
 def _crc(index: int, term: int, kind: int, data: bytes | None, extensions: bytes | None, appended: bytes) -> int:
-    crc = zlib.crc32(_KEYS.pack(index, term, kind))
-    for part in (data, extensions, appended):
-        crc = zlib.crc32(b"" if part is None else part, zlib.crc32(b"\x00" if part is None else b"\x01", crc))
-    return crc
-
-
-def _row(entry: LogEntry) -> tuple[Any, ...]:
-    fields = (entry.index, entry.term, int(entry.type), entry.data, entry.extensions, encode_time(entry.appended_at))
-    return (*fields, _crc(*fields))
+    """Over the keys, then over each other part behind a byte that says whether it is there."""
+    keys = _KEYS.pack(index, term, kind)
+    parts = (keys, data is not None, data or b"", extensions is not None, extensions or b"", appended)
+    return zlib.crc32(b"%b%c%b%c%b\x01%b" % parts)
 
 
 def entry_of(row: tuple[Any, ...]) -> LogEntry:

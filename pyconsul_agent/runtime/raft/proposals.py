@@ -27,27 +27,29 @@ class Admission:
         self._bytes = 0
         self._released = asyncio.Event()
 
-    async def admit(self, count: int, size: int) -> None:
-        """Take a place for `count` entries of `size` bytes together, to be released. Raises EnqueueTimeout."""
-        if self._full(count, size):
-            try:
-                async with timeout(ENQUEUE_TIMEOUT_S):
-                    while self._full(count, size):
-                        self._released.clear()
-                        await self._released.wait()
-            except TimeoutError as error:
-                raise EnqueueTimeout from error
+    def take(self, count: int, size: int) -> bool:
+        """Take a place for `count` entries of `size` bytes together, to be released; False if there is none."""
+        if self._count and (self._count + count > PROPOSALS_MAX or self._bytes + size > PROPOSAL_BYTES_MAX):
+            return False
         self._count += count
         self._bytes += size
+        return True
+
+    async def wait_and_take(self, count: int, size: int) -> None:
+        """The same, as soon as there is one. Raises EnqueueTimeout."""
+        try:
+            async with timeout(ENQUEUE_TIMEOUT_S):
+                while not self.take(count, size):
+                    self._released.clear()
+                    await self._released.wait()
+        except TimeoutError as error:
+            raise EnqueueTimeout from error
 
     def release(self, count: int, size: int) -> None:
         """Give the place back."""
         self._count -= count
         self._bytes -= size
         self._released.set()
-
-    def _full(self, count: int, size: int) -> bool:
-        return self._count > 0 and (self._count + count > PROPOSALS_MAX or self._bytes + size > PROPOSAL_BYTES_MAX)
 
 
 def appended_at(clock: Clock) -> GoTime:
@@ -59,7 +61,7 @@ def appended_at(clock: Clock) -> GoTime:
 
 def in_pieces(kind: int, data: bytes) -> bool:
     """Whether a command travels in more than one entry."""
-    return kind == CommandType.KVS and len(data) > CHUNK_BYTES
+    return len(data) > CHUNK_BYTES and kind == CommandType.KVS
 
 
 def pieces_of(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:

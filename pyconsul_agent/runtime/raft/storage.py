@@ -263,12 +263,11 @@ class SqliteRaftStorage:
                 raise
 
         async with self._order:
-            job = asyncio.ensure_future(self._blocking(first_failure_is_final))
             try:
-                return await asyncio.shield(job)
+                return await self._blocking(first_failure_is_final)
             except asyncio.CancelledError:
                 # The worker cannot be stopped; nobody may touch the connection before it is through.
-                await asyncio.wait({job})
+                await self._blocking(lambda: None)
                 raise
 
     # -- on the worker ------------------------------------------------------------------------------------------

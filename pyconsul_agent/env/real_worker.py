@@ -1,0 +1,74 @@
+"""A thread for blocking work.
+
+Every transaction of the raft log passes through here. An executor would add a second future, three locks, and work on
+the thread after it has woken the loop, which then has to wait for the interpreter's lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
+
+
+class RealWorker:
+    """`Worker`: one thread, started by the first job, and a bounded queue."""
+
+    def __init__(self, name: str, *, queue_max: int) -> None:
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._thread = threading.Thread(target=_run, args=(self._jobs,), name=name, daemon=True)
+        self._end = weakref.finalize(self, self._jobs.put, None)
+        self._slots = asyncio.Semaphore(queue_max)
+        self._closed = False
+
+    async def __call__(self, work: Callable[[], T]) -> T:
+        async with self._slots:
+            if self._closed:
+                raise RuntimeError("the worker is closed")
+            if self._thread.ident is None:
+                self._thread.start()
+            future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+            self._jobs.put((work, future))
+            return await future
+
+    async def close(self) -> None:
+        if self._closed:
+            return
+        self._closed = True
+        self._end()
+        if self._thread.ident is not None:
+            # The join may take as long as the longest job, so it must not stop the loop; a thread of its own waits.
+            await asyncio.to_thread(self._thread.join)
+
+
+def _run(jobs: SimpleQueue[Job | None]) -> None:
+    while (job := jobs.get()) is not None:
+        _perform(*job)
+        del job  # it may hold a whole snapshot
+
+
+def _perform(work: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+    if future.cancelled():
+        return
+    try:
+        result = work()
+    except BaseException as error:  # whatever the job raised belongs to its caller
+        _tell(future, future.set_exception, error)
+    else:
+        _tell(future, future.set_result, result)
+
+
+def _tell(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome: object) -> None:
+    loop = future.get_loop()
+    try:
+        loop.call_soon_threadsafe(lambda: None if future.cancelled() else settle(outcome))
+    except RuntimeError:
+        if not loop.is_closed():  # else nobody is left to hear it
+            raise
