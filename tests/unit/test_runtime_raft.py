@@ -445,6 +445,7 @@ def test_stats_have_the_keys_of_consul_info():
         assert stats["last_contact"] == "0"
         assert stats["latest_configuration"].startswith("[{Suffrage:Voter ID:id-1 Address:10.0.0.1:8300} {")
         follower = next(m for m in cluster.alive() if m is not leader)
+        await until(lambda: follower.node.last_contact_s > 0.001)
         assert follower.node.stats()["last_contact"].endswith("ms")
 
     simulate(scenario, count=3)

@@ -85,7 +85,7 @@ class Simulation:
             memory_entries_max=12,
             append_entries_max=8,
             inflight_requests_max=4,
-            pre_vote=seed % 2 == 1,
+            pre_vote=seed % 3 != 0,
         )
         self.judge = Judge()
         self.nodes = [Node(Server(id=f"n{i}", address=f"10.0.0.{i}:8300")) for i in range(1, size + 1)]
