@@ -355,7 +355,7 @@ def test_t_two_new_ips_and_t_all_new_ips(moved):
         chosen = run.cluster.servers[-moved:]
         for node in chosen:
             node.kill()
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(1.5)  # a leader that is left alone has stepped down
         for number, node in enumerate(chosen):
             address = f"10.0.1.{10 + number}"
             run.world.network.move_host(node.host, address)
