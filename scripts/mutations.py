@@ -80,6 +80,7 @@ MUTANTS = (
     Mutant("loser_of_a_transfer_stands_against_a_lease", "raft/election.py", "if s.role is Role.CANDIDATE and s.leader_address:", "if False:", "pre-vote"),
     Mutant("old_peer_blocks_every_pre_vote", "runtime/raft/peers.py", "                self._closed_by_peer()", "                pass", "pre-vote"),
     Mutant("rival_hurries_us_into_a_lease", "raft/election.py", "min(s.timer_at, max(now, s.bound_until))", "now", "pre-vote"),
+    Mutant("undecided_removal_forgotten_at_restart", "raft/election.py", " or s.lacked == s.latest_index", "", "pre-vote"),
     Mutant("leaver_stands_first", "raft/election.py", "if s.leaving and not s.deferred:", "if False:", "failover"),
     Mutant("leavers_never_stand", "raft/election.py", "if s.leaving and not s.deferred:", "if s.leaving:", "failover"),
     Mutant("leadership_handed_to_a_leaver", "raft/election.py", "if s.leaving and sender:", "if False:", "failover"),

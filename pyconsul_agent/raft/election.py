@@ -102,11 +102,17 @@ def _leaves_undecided(s: State) -> bool:
 
     Its log may be longer than that of those who remain, so nobody could win without it (Ongaro's thesis, 4.2.2). The
     reference stays silent and with two voters waits for ever. Its own vote does not count for the quorum.
+    After a restart the commit index is unknown: then a candidate that lacks the removal is the sign.
     """
     if len(s.configurations) < 2 or s.latest_index <= s.commit_index:
         return False
     index, configuration = s.configurations[-2]
-    return 0 < index <= s.commit_index and is_voter(configuration, s.me.id)
+    return (0 < index <= s.commit_index or s.lacked == s.latest_index) and is_voter(configuration, s.me.id)
+
+
+def _note_lack(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> None:
+    if request.last_log_index < s.latest_index:
+        s.lacked = s.latest_index
 
 
 def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
@@ -230,6 +236,7 @@ def vote_request(s: State, token: int, request: RequestVoteRequest, now: float) 
     """Section 4.4, in its order."""
     candidate = request.addr or request.candidate or b""
     candidate_id = (request.id or b"").decode("utf-8", "replace")
+    _note_lack(s, request)
     granted, durable = _decide(s, request, candidate, candidate_id, now)
     if granted:
         s.trusted_contact = s.last_contact = now
@@ -304,6 +311,7 @@ def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: 
     address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     known = _find(s, candidate_id)
+    _note_lack(s, request)
     configured = bool(servers_of(s.latest))
     granted = (
         (known is not None or not configured)

@@ -152,6 +152,8 @@ class State:
     forget_at: float | None = None
     no_peers_told: bool = False
     quick_tries: int = 0
+    lacked: int = 0
+    """Index of the latest configuration when a candidate last turned out not to have it."""
     leaving: bool = False
     deferred: bool = False
     """Being about to leave, we have let the others stand first since a leader was last heard."""

@@ -10,6 +10,7 @@ import pytest
 from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Refusal, Request, Role
 from pyconsul_agent.serf.consul import ServerTags, server_tags
 from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.sim.raft.script import Script
 from pyconsul_agent.structs.member import Member, MemberEventKind
 from pyconsul_agent.structs.raft import (
     RequestPreVoteRequest,
@@ -231,3 +232,15 @@ def test_a_candidate_that_an_older_log_outranks_asks_again_soon():
     answer(one, next_round(one)[0], GRANT)
     assert not one.ask(vote(3, index=0)).granted
     assert one.raft.deadline - one.now < 0.4
+
+
+@pytest.mark.parametrize("pre_vote", [0, 1])
+def test_two_voters_elect_again_after_one_crashed_while_it_removed_itself(pre_vote):
+    script = Script()
+    steps = [f"add-nodes 2 fast_bootstrap=0 pre_vote={pre_vote}", "bootstrap 1 2", "campaign 1", "stabilize"]
+    steps += ["change 1 remove_server 1", "crash 1", "drop", "restart 1", *["tick 0.1", "stabilize"] * 300]
+    for step in steps:
+        script.perform(step.split())
+    stays = script.node("2").raft
+    assert stays.role is Role.LEADER
+    assert [server.id for server in stays.configuration.servers] == ["n2"]
