@@ -11,7 +11,7 @@ from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.connection import Connection
 from pyconsul_agent.server import plain_reads
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.wire import dns
+from pyconsul_agent.wire import dns, msgpack
 from testbed.acl_cluster import ROOT, rule
 from testbed.example_cluster import PLACES, WARM, example
 
@@ -175,6 +175,17 @@ def test_blocked_endpoints_and_rate_limits_hold_for_repeated_requests():
         assert [(await line.get("/v1/catalog/nodes")).status for _ in range(40)][-1] == 429
 
     example(scenario, http_config={"block_endpoints": ["/v1/kv/private"]}, limits={"rpc_rate": 1, "rpc_max_burst": 20})
+
+
+def test_a_read_of_a_cluster_peer_is_left_to_the_general_path_which_refuses_it():
+    async def scenario(site):
+        outcomes = []
+        for peer in ("", "other"):
+            body = msgpack.pack({"Datacenter": "dc1", "MinQueryIndex": 0, "PeerName": peer, "ServiceName": "web"})
+            site.leader.server.reads.serve("Health.ServiceNodes", body, outcomes.append)
+        assert b"10.9.0.1" in outcomes[0] and outcomes[1] is None
+
+    example(scenario)
 
 
 # --- connections and failures ---------------------------------------------------------------------------------------
