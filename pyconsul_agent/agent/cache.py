@@ -12,7 +12,7 @@ import asyncio
 import hashlib
 import random
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -24,7 +24,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, RPCError, TokenNotFound
-from pyconsul_agent.structs.base import Duration, duration, seconds
+from pyconsul_agent.structs.base import Duration, duration, record, seconds
 from pyconsul_agent.structs.methods import (
     CATALOG_LIST_DATACENTERS,
     CATALOG_LIST_SERVICES,
@@ -70,7 +70,7 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Kind(Generic[RequestT, ReplyT]):
     """What may be cached: its name in Consul, the RPC that fetches it, and whether it is refreshed by blocking."""
 
@@ -88,7 +88,7 @@ CA_ROOTS = Kind("connect-ca-root", CONNECT_CA_ROOTS)
 QUERY_EXECUTE = Kind("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Cached(Generic[ReplyT]):
     """An answer: whether it was there already, and if so how old it is."""
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, is_dataclass
 
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.base import record, seconds
 from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire.msgpack import encode
 
@@ -32,7 +32,7 @@ BACKOFF_FAILURES_MIN = 3
 BACKOFF_MAX_S = 60.0
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class CacheLimits:
     """The `cache` block: fetches per second and at once, of each entry; and the bounds of the whole."""
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.wire import msgpack
@@ -21,7 +21,7 @@ VERSION = 1
 REMOTE_EXEC = "_rexec"
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Event:
     """A user event. `ltime` is serf's clock at its delivery, 0 in the answer to whom fired it."""
 

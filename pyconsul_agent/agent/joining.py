@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError
+from pyconsul_agent.structs.base import record
 
 FIRST_JOIN_S = 10.0
 """How long somebody has to be there for `-join`. compat: Consul tries once; but containers that are started one after
@@ -51,7 +51,7 @@ class LastJoin:
         return count
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class RetryRules:
     """`attempts_max` 0 is for ever."""
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
@@ -22,7 +23,7 @@ SERF_CHECK = "serfHealth"
 """These two belong to the leader; no agent ever removes them."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NodeInfo:
     """This node as it registers itself."""
 
@@ -70,7 +71,7 @@ class CheckEntry:
     critical_since: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Write:
     """One request to the servers and what it would bring into sync."""
 

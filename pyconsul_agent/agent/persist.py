@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from pyconsul_agent.env.base import Env, Files, Worker
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, DecodeError
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
@@ -113,7 +114,7 @@ class SavedCheck:
     source: str = REMOTE
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class TTLState:
     """What a TTL check said last, and until when (unix seconds) that counts."""
 
@@ -123,7 +124,7 @@ class TTLState:
     expires: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Change:
     """What a file shall become: `data`, or gone. It stands for the changes `first` to `last` of the queue."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.agent.central_config import CentralConfig
@@ -25,7 +25,7 @@ from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, TTLState
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.structs import sidecars
-from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.base import record, seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, Weights
 from pyconsul_agent.structs.checks import (
     ALIAS,
@@ -55,7 +55,7 @@ class NotTTL(ValueError):
     """A TTL update for a check that has no TTL."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class CheckSettings:
     """The agent's options for checks."""
 
@@ -65,7 +65,7 @@ class CheckSettings:
     output_bytes_max: int = 4096
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Before:
     """How things stood before a reload. `said`: the last words of TTL checks."""
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
 from pyconsul_agent.structs.service_rules import checks_of, ids_of, service_of
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Definitions:
     """Everything that the configuration defines; each has been judged on its own."""
 

@@ -14,7 +14,6 @@ import base64
 import binascii
 import json
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.events import Event
@@ -22,6 +21,7 @@ from pyconsul_agent.env.base import Files, Process
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET
 from pyconsul_agent.structs.requests import KeyRequest, KVSRequest
@@ -43,7 +43,7 @@ TEMPORARY_FOLDER = "/tmp"  # noqa: S108 - files in it have names that nobody can
 Write = Callable[[str, bytes], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Job:
     """What to run: a command for the shell, a program with arguments, or a script."""
 

@@ -11,13 +11,12 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, ConsulError
-from pyconsul_agent.structs.base import duration
+from pyconsul_agent.structs.base import duration, record
 from pyconsul_agent.watch import handler as handlers
 from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX, Script
 from pyconsul_agent.watch.plan import MESH_TYPES, BadWatch, Failure, News, Plan, Request, parse
@@ -33,7 +32,7 @@ HANDLER_IS_OLD = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Answer:
     """What the API said. `index` is its X-Consul-Index, 0 without one."""
 
@@ -53,7 +52,7 @@ class Poster(Protocol):
         """(status, the first OUTPUT_BYTES_MAX bytes of the answer). Raises NetError."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Definition:
     """A watch of the configuration, understood. Equal definitions (`key`) are the same watch after a reload."""
 

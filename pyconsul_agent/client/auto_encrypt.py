@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
 
 from pyconsul_agent.env.base import Clock, Resolver
 from pyconsul_agent.env.certificates import request_certificate
@@ -20,6 +19,7 @@ from pyconsul_agent.env.tls import Issued
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import msgpack, netrpc
@@ -40,7 +40,7 @@ SPREAD_S = 30.0
 READ_BYTES = 64 * 1024
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Wanted:
     """What the certificate is to say, and whom to ask: join addresses, of which the ports do not count."""
 

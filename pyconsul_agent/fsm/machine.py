@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
@@ -18,6 +17,7 @@ from pyconsul_agent.fsm.chunking import Assembler, decode_chunk_info
 from pyconsul_agent.state import losses
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.wire.msgpack import encode, pack, unpack
@@ -28,7 +28,7 @@ DERIVED = frozenset([GATEWAY_SERVICES, MESH_TOPOLOGY])
 """Tables that follow from others."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Digest:
     """A rolling hash of every command since `base_index` (0, or the last restore, whose stream `base` stands for).
 

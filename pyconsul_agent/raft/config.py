@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from pyconsul_agent.structs.base import struct
 
 SILENCE_MIN_S = 1.2
 """No shorter silence ends a leadership: a machine may stall for a second, just before a heartbeat is due."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class RaftConfig:
     """Defaults are Consul's with raft_multiplier 1; `scaled` makes those of another multiplier."""
 

@@ -34,10 +34,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Protocol
 
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.structs.base import record, value
 from pyconsul_agent.structs.raft import Configuration, LogEntry, RaftRequest, RaftResponse, Server, SnapshotMeta
 
 UNEXPECTED_COMMAND = "unexpected command"
@@ -54,7 +54,7 @@ class Role(enum.Enum):
     LEADER = "Leader"
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Refusal:
     """A vote that was asked for in `asked_in_term` and not granted by one who is in `term`."""
 
@@ -62,7 +62,7 @@ class Refusal:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class HardState:
     """Durable before any vote or answer of that term leaves. `voted_for` is the candidate's address bytes."""
 
@@ -86,7 +86,7 @@ class Request:
     snapshot_id: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Reply:
     """Answer the incoming request `token`: an error text (empty: none) and the object (None with some errors)."""
 
@@ -107,7 +107,7 @@ class Answer:
     error: Exception | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class InstallSnapshot:
     """Replace the log and the state machine by the received snapshot that the driver holds under `token`.
 
@@ -173,7 +173,7 @@ class Done:
     """What is there after a `revert`."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Event:
     """Something an operator should see; `name` is a log event name, `fields` its values in order."""
 
@@ -181,7 +181,7 @@ class Event:
     fields: tuple[tuple[str, object], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Change:
     """A membership change. `kind`: add_voter, add_nonvoter, demote_voter, remove_server, move_servers.
 
@@ -196,7 +196,7 @@ class Change:
     vote changes, any number is as safe as one."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class InitialState:
     """What storage held at start."""
 

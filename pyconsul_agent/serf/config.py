@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from pyconsul_agent.structs.base import struct
 
 USER_EVENT_BYTES_SANE = 9 * 1024
 """No configuration allows longer user events."""
@@ -18,7 +18,7 @@ PENDING_QUERIES_MAX = 64
 """Own queries and conflict inquiries that may wait for answers. Ours."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class SerfConfig:
     """Timing and limits of one pool. Spans in seconds."""
 

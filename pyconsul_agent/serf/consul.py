@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member, MemberStatus
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
@@ -214,7 +215,7 @@ def short_name(name: str, datacenter: str) -> str:
 # --- who may join -----------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class LanRules:
     """Who may be in the LAN pool of agent `name`. Call it with the list of members that want to merge."""
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 from pyconsul_agent.swim.effects import LogLine
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Address
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class SendUser:
     """Hand `data` to `Swim.send_user`: one message to one place."""
 
@@ -18,7 +17,7 @@ class SendUser:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Reconnect:
     """Try to join a failed member again, quietly."""
 
@@ -26,7 +25,7 @@ class Reconnect:
     to: Address
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class AppendSnapshot:
     """Append text to the snapshot file; `sync` when it must be on the disk before anything else."""
 
@@ -34,14 +33,14 @@ class AppendSnapshot:
     sync: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ReplaceSnapshot:
     """Replace the snapshot file, atomically."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class IntentSent:
     """The broadcast with this ticket has had all its transmissions, or its time was over."""
 
@@ -49,7 +48,7 @@ class IntentSent:
     timed_out: bool
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class QueryReceived:
     """A query for the application; answer with `Serf.respond`."""
 
@@ -60,7 +59,7 @@ class QueryReceived:
     source_node: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class QueryAnswered:
     """A node answered a query of ours (`payload`), or only says that it got it (None)."""
 
@@ -69,14 +68,14 @@ class QueryAnswered:
     payload: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class QueryFinished:
     """The time for answers to our query is over."""
 
     id: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NameLost:
     """Most who answered hold another node for the owner of our name (`agreed` of `answers` are for us): stop."""
 
@@ -84,7 +83,7 @@ class NameLost:
     agreed: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class KeyringChanged:
     """Encrypt with this ring from now on, and keep its file."""
 

@@ -6,10 +6,10 @@ Pure: the driver (runtime/gossip/search.py) dials, asks, and keeps what is remem
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.serf.snapshot import endpoint_text
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
 from pyconsul_agent.wire.known_servers import KnownServer, Memory
 
@@ -21,7 +21,7 @@ SETTLED_S = 600.0
 """A server that has a leader looks no longer than this after its start: whoever is missing then is gone for good."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Round:
     """What to do now. `places`: addresses, `ip:port`, where a member of the pool may be; then wait for `pause_s`."""
 

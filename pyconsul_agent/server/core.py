@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.env.base import Env
@@ -22,10 +22,11 @@ from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.gossip_pools import make_pools
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.telemetry.instruments import Instruments
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Core:
     """For those who build the parts of a server; a part itself is given the few things of it that it needs."""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
@@ -22,7 +22,7 @@ from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import refuse_unknown
 from pyconsul_agent.server.seams import Endpoint, Guarding
-from pyconsul_agent.structs.base import Duration, duration
+from pyconsul_agent.structs.base import Duration, duration, record
 from pyconsul_agent.structs.methods import Method, Where
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.wire import msgpack, netrpc
@@ -49,7 +49,7 @@ class Forwards(Protocol):
         """The reply of a server there. Raises RPCError."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Remote:
     """A reply of another server, still encoded."""
 

@@ -21,6 +21,7 @@ from pyconsul_agent.state.changed_nodes import node_of
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.subscribe import Topic
@@ -47,7 +48,7 @@ class TooManyFeeds(RPCError):
     """No more services can be followed."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Told:
     """One event that was told. `data` is encoded."""
 

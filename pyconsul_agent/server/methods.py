@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.server.acl.control import AccessControl, Family
@@ -34,12 +33,13 @@ from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.leader.standing import Standing
 from pyconsul_agent.server.seams import Endpoint, HTTPCall, Remote
+from pyconsul_agent.structs.base import record
 
 if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Offered:
     """The methods, and what has a life of its own while this server leads."""
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RETRY_ELSEWHERE, RETRY_LATER, RPCError
 from pyconsul_agent.runtime.rate import TokenBucket
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.telemetry.meters import RPCMeter
 from pyconsul_agent.telemetry.sparing import SparingLog
 
@@ -19,7 +19,7 @@ EXEMPT = ("Status.", "Operator.", "ACL.TokenRead", "ACL.PolicyResolve", "ACL.Rol
 """An overloaded cluster stays operable, and load cannot make agents fall back on their ACL down policy."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class RequestRates:
     """Requests a second; a negative rate is no limit. `mode` is disabled, permissive or enforcing."""
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.raft import Configuration
@@ -23,7 +23,7 @@ Run = Callable[[Any], Awaitable[Any]]
 """Answers a request."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Endpoint:
     """A method as this server offers it. `run` is called after routing, with the request."""
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state.config_rules import HASH_BASED, normalized_weight, single
-from pyconsul_agent.structs.base import Duration
+from pyconsul_agent.structs.base import Duration, record
 from pyconsul_agent.structs.catalog import MeshGatewayConfig
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_routing import (
@@ -65,7 +65,7 @@ def key(service: str) -> str:
     return service.lower()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Evaluation:
     """For where a chain is compiled, and what of it is overridden."""
 

@@ -7,13 +7,13 @@ raft.md#state-store-rules` tells them. Nothing here knows a clock: times come in
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.table import Table, fold, join
 from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
-from pyconsul_agent.structs.base import Duration, seconds
+from pyconsul_agent.structs.base import Duration, record, seconds
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.config_kinds import ConfigEntry, related_services
 from pyconsul_agent.structs.coordinate import Coordinate
@@ -45,7 +45,7 @@ _KV_INDEXES = frozenset({b"kvs", b"tombstones"})
 _NOT_OF_KV = frozenset({"nodes", "services", "checks", "coordinates", INDEX_TABLE})
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ServiceRow:
     """An instance of a service on a node."""
 
@@ -53,7 +53,7 @@ class ServiceRow:
     service: NodeService
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Tombstone:
     """What is left of a deleted key (or of all keys with a prefix)."""
 
@@ -61,7 +61,7 @@ class Tombstone:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class OpaqueRecord:
     """A snapshot record of a kind that this server carries but does not read: type byte and msgpack value."""
 
@@ -140,7 +140,7 @@ def connect_names(row: ServiceRow) -> tuple[bytes, ...]:
     return (fold(row.service.service),) if row.service.connect.native else ()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class MeshLink:
     """That a service (or an ingress gateway) reaches another. `instances` are the proxies that say so."""
 
@@ -287,7 +287,7 @@ class LockDelays:
 _SWEEP_AT = 1024
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Image:
     """A frozen copy of all rows, cheap to take; may be written out by another thread."""
 

@@ -113,14 +113,24 @@ def struct(cls: type[ClassT]) -> type[ClassT]:
     Comparing, hashing and showing are one function for all, because compiling them for each class is a good part of an
     agent's start.
     """
-    made: Any = dataclass(slots=True, kw_only=True, repr=False, eq=False, match_args=False)(cls)
+    return _with_shared_methods(dataclass(slots=True, kw_only=True, repr=False, eq=False, match_args=False)(cls))
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+def record(cls: type[ClassT]) -> type[ClassT]:
+    """As `struct`, with positional fields."""
+    return _with_shared_methods(dataclass(slots=True, repr=False, eq=False)(cls))
+
+
+def _with_shared_methods(cls: type[ClassT]) -> type[ClassT]:
+    made: Any = cls
     made.__repr__, made.__eq__, made.__hash__ = _shown, _equal, _hashed
-    return cast(type[ClassT], made)
+    return cls
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[ClassT]) -> type[ClassT]:
-    """As `struct`, for what never travels: a slotted dataclass that is frozen to the type checker only."""
+    """As `record`, for what is compared by identity."""
     return cast(type[ClassT], dataclass(slots=True, eq=False)(cls))
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import fields
 
-from pyconsul_agent.structs.base import Duration, later, struct, wire
+from pyconsul_agent.structs.base import Duration, later, record, struct, wire
 
 STATUSES = ("passing", "warning", "critical")
 REMOTE_SCRIPTS_OFF = (
@@ -106,7 +106,7 @@ _PYTHON = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.\\@-]{0,250}")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Kind:
     """One kind of check.
 

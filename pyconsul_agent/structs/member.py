@@ -6,6 +6,8 @@ import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from pyconsul_agent.structs.base import record
+
 
 class MemberStatus(enum.IntEnum):
     """Serf's view of a member; the numbers travel in RPC and the old CLI protocol."""
@@ -49,7 +51,7 @@ class MemberEventKind(enum.Enum):
     REAP = "Reap"
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class MemberEvent:
     """A change in a pool's membership."""
 
@@ -57,7 +59,7 @@ class MemberEvent:
     member: Member
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class UserEvent:
     """A user event that was delivered. `name` keeps its `consul:` prefix."""
 

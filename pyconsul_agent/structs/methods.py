@@ -8,9 +8,10 @@ measured.
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, Generic, TypeVar
 
+from pyconsul_agent.structs.base import record, struct
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryDeleteResponse,
     ConfigEntryListAllRequest,
@@ -111,7 +112,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class Empty:
     """Go's `struct{}`: no fields, an empty map on the wire."""
 
@@ -129,7 +130,7 @@ class Where(enum.Enum):
     """Any server of the named datacenter; never forwarded to the leader."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Method(Generic[RequestT, ReplyT]):
     """A row of the table: the name on the wire, the types that travel under it, and how a server treats it."""
 

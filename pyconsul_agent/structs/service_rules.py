@@ -9,9 +9,9 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Literal
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     NodeService,
@@ -36,7 +36,7 @@ _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 About = Literal["name", "address", "meta", "weights", "status", "socket", "ports", "proxy", "tagged address", "check"]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Fault:
     """One thing that is wrong with a definition, in Consul's words."""
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.requests import SnapshotResponse
 
 SAVE, RESTORE = 0, 1
@@ -41,7 +41,7 @@ class ArchiveStream:
                 await self._close()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class SnapshotAnswer:
     """`archive` yields the archive's bytes, nothing after a restore.
 

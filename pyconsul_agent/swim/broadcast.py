@@ -5,10 +5,9 @@ Order: fewest transmissions first, then longest, then newest. Protocol: docs/pro
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from sortedcontainers import SortedDict
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.swim.timing import retransmit_limit
 
 QUEUE_MAX = 65_536
@@ -17,7 +16,7 @@ QUEUE_MAX = 65_536
 _Key = tuple[int, int, int]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Entry:
     message: bytes
     name: str

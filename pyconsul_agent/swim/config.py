@@ -5,7 +5,7 @@ Source: docs/protocol/gossip.md, section 15 (memberlist 0.3.1; Consul's own valu
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from pyconsul_agent.structs.base import struct
 
 META_BYTES_MAX = 512
 HANDOFF_QUEUE_MAX = 1024
@@ -19,7 +19,7 @@ MEMBERS_MAX = 1 << 20
 """Records held; beyond it a new name is refused, so a stranger with many names cannot eat the memory."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class SwimConfig:
     """Timing and limits of one pool. Spans in seconds. Defaults: memberlist's LAN values, Consul's reclaim time."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass, field
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.wire.gossip import Address, NodeState
 
 
@@ -44,7 +45,7 @@ class StreamPurpose(enum.Enum):
     PING = "ping"
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class SendPacket:
     """Send one datagram: label and encryption are the driver's, everything inside is done."""
 
@@ -52,7 +53,7 @@ class SendPacket:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class OpenStream:
     """Dial `to`, write `request` (compressed and encrypted by the driver), read one message, all by `deadline` (s).
 
@@ -67,28 +68,28 @@ class OpenStream:
     deadline: float
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NotifyJoin:
     """A node came (back) to life."""
 
     node: Node
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NotifyLeave:
     """A node is gone; `node.state` says dead or left."""
 
     node: Node
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NotifyUpdate:
     """A living node changed its meta."""
 
     node: Node
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NotifyConflict:
     """Two nodes claim one name; nothing was changed."""
 
@@ -96,7 +97,7 @@ class NotifyConflict:
     other: Node
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Deliver:
     """A message of the layer above (without the type byte)."""
 
@@ -104,7 +105,7 @@ class Deliver:
     source: Address
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class MergeRemoteState:
     """The other side's state of the layer above, from a push/pull whose node states are merged already."""
 
@@ -112,7 +113,7 @@ class MergeRemoteState:
     join: bool
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class PingComplete:
     """A direct UDP probe was answered in time."""
 
@@ -121,7 +122,7 @@ class PingComplete:
     payload: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class JoinFinished:
     """One target of `join` was merged (`error` None) or not."""
 
@@ -130,7 +131,7 @@ class JoinFinished:
     error: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class BroadcastFinished:
     """What `leave` or `update_meta` announced has had all its transmissions, or the time-out came first."""
 
@@ -147,7 +148,7 @@ class LogLevel(enum.Enum):
     ERROR = "error"
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class LogLine:
     """Something for the operator. `event` is a name of the event table, or "" for a plain message."""
 

@@ -8,8 +8,8 @@ memberlist sends none; its members see ordinary pings.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import SwimConfig
 from pyconsul_agent.swim.effects import Node
@@ -17,7 +17,7 @@ from pyconsul_agent.swim.members import Membership
 from pyconsul_agent.swim.timing import extra_pings
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Waiting:
     """A ping that waits for its answer."""
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.structs.base import record
 
 KEY_LENGTHS = frozenset({16, 24, 32})
 KEYS_MAX = 256
@@ -21,7 +20,7 @@ def check_key(key: bytes) -> None:
         raise KeyringError("key size must be 16, 24 or 32 bytes")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Keyring:
     """Keys, primary first. Operations return the ring that results; decrypt with every key in this order."""
 

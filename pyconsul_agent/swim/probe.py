@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import PENDING_ACKS_MAX, SwimConfig
 from pyconsul_agent.swim.effects import Effect, LogLevel, Node, PingComplete, StreamPurpose, log_event, log_line
@@ -58,7 +59,7 @@ class _Probe:
     """We stood still meanwhile: silence proves nothing."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Relay:
     """A ping sent on behalf of `asker`."""
 

@@ -7,8 +7,9 @@ An event may also have console lines (`==> ...`): the classic agent printed thes
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Literal
+
+from pyconsul_agent.structs.base import record
 
 Role = Literal["server", "client"]
 Fields = Mapping[str, object]
@@ -16,7 +17,7 @@ Fields = Mapping[str, object]
 TRACE, DEBUG, INFO, WARN, ERROR = range(5)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Line:
     """One log line before rendering. `module` is the logger's name (modern) or the subsystem (classic)."""
 
@@ -26,7 +27,7 @@ class Line:
     pairs: tuple[tuple[str, object], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Console:
     """A line of the classic console. `held_only`: part of the start-up screen, not printed once the agent runs."""
 
@@ -35,7 +36,7 @@ class Console:
     is_warning: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Texts:
     """Both renderings of one event."""
 

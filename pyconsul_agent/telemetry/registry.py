@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.telemetry import prometheus as text_format
 from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, Recent, Ticks
 
@@ -136,7 +137,7 @@ class Series:
         return taken
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Declared:
     """A name that Prometheus is shown from the start; `kind` is gauge, counter or summary."""
 

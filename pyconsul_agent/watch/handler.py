@@ -7,9 +7,9 @@ is run by the shell. An HTTP handler gets the same JSON as its body and the inde
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.watch.plan import BadWatch, News
 from pyconsul_agent.wire.gotypes import parse_duration
 
@@ -23,14 +23,14 @@ OUTPUT_BYTES_MAX = 4096
 """So much of a handler's output is logged by an agent."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Script:
     """A program with its arguments."""
 
     arguments: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class HTTP:
     """A request."""
 

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.watch import shapes
 from pyconsul_agent.wire import gojson
 
@@ -35,7 +36,7 @@ class Request:
     token: str = field(default="", repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class News:
     """What a handler is called with: the decoded value in the order of its keys, and the index."""
 
@@ -51,7 +52,7 @@ class News:
         return gojson.indent(gojson.dump(self.value)).decode("utf-8", "surrogateescape").rstrip("\n")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Failure:
     """An answer or a transport that failed: what to log, and how long to wait."""
 

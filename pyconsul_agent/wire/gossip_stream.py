@@ -14,13 +14,12 @@ docs/protocol/gossip.md, section 6.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import record, wire
 from pyconsul_agent.wire.gossip import (
     FORM_OF,
     UNPACK_ERRORS,
@@ -59,7 +58,7 @@ COMPRESS_BELOW = 64 * 1024
 _SINGLE_TYPES = frozenset({MessageType.PING, MessageType.ACK, MessageType.ERROR})
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class PushPullHeader:
     """What a push/pull announces."""
 
@@ -68,7 +67,7 @@ class PushPullHeader:
     join: bool = wire("Join", False)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class UserStreamHeader:
     """What a user message on a stream announces."""
 
@@ -273,7 +272,7 @@ class _Body:
         return len(self._raw) >= length
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Value:
     """One unpacked value, so that nil is not taken for nothing."""
 

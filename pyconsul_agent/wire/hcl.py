@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
 
 CHARACTERS_MAX = 4 * 1024 * 1024
 """Longest text that is read."""
@@ -30,7 +30,7 @@ Value = Any
 """str, bool, int, float, list of values, or `Block`."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Item:
     """`key = value`, or a block whose further keys are labels: `service "web" { ... }`.
 
@@ -43,7 +43,7 @@ class Item:
     value_offset: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Block:
     """The items between braces, in order."""
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
 
 FILE_BYTES_MAX = 64 * 1024
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class KnownServer:
     """`address` is that of its LAN gossip, `ip:port`."""
 
@@ -25,7 +26,7 @@ class KnownServer:
     address: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Memory:
     """What the file says. `left`: the agent left on purpose, and is not to return by itself."""
 

@@ -14,14 +14,13 @@ from __future__ import annotations
 
 import enum
 import re
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Generic, TypeVar
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import record, wire
 from pyconsul_agent.wire.msgpack import decode, encode
 
 HeaderT = TypeVar("HeaderT")
@@ -56,7 +55,7 @@ class FirstByte(enum.IntEnum):
     RAFT_FORWARDING = 9
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class RequestHeader:
     """`seq` is the caller's and echoed unchanged."""
 
@@ -64,7 +63,7 @@ class RequestHeader:
     method: str = wire("ServiceMethod", "")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ResponseHeader:
     """`error` is empty on success."""
 

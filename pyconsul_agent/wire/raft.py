@@ -12,11 +12,12 @@ This package does not know what any message is good for.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from functools import cache
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -321,7 +322,7 @@ def decode_peers(data: bytes) -> Configuration:
 # --- chunks of large commands -----------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ChunkInfo:
     """An entry's `extensions` when its data is one piece of a larger command (protobuf).
 

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import lru_cache
 from math import factorial
+
+from pyconsul_agent.structs.base import record
 
 CHARACTERS_MAX = 512
 WAYS_LOG2_MAX = 29
@@ -26,7 +27,7 @@ class BadRegexp(ValueError):
     """An expression that is wrong, not supported or too slow; the text says which."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Regexp:
     """A compiled expression and what a search for it costs."""
 

@@ -24,7 +24,7 @@ from typing import Any, ClassVar, TypeVar, cast
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import struct, wire
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, pack, plain
 
@@ -280,7 +280,7 @@ def decode_conflict(data: bytes) -> ConflictResponse | None:
 # --- filters --------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class NodeFilter:
     """Only these nodes are asked."""
 

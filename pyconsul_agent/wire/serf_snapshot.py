@@ -11,12 +11,14 @@ follows the last one. What to write when is `serf.snapshot`'s; who touches the d
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
+
+from pyconsul_agent.structs.base import record
 
 SNAPSHOT_CLOCK_MAX = (1 << 64) - 1
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class SnapshotState:
     """What a snapshot says: last known address ("ip:port") of every alive node, and three clocks (0: unknown)."""
 

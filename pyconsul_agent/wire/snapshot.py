@@ -19,11 +19,11 @@ import hashlib
 import json
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.raft import NUMBER_MAX, SERVERS_MAX, decode_peers, encode_peers
 
@@ -53,7 +53,7 @@ READING_FAILED = "failed reading snapshot: "
 # --- meta.json --------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Checksums:
     """What meta.json on disk says of state.bin. Consul writes `crc64`; we add `sha256`, which is quick to compute."""
 

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import enum
 import struct
-from dataclasses import dataclass
+
+from pyconsul_agent.structs.base import record
 
 HEADER = struct.Struct(">BBHII")
 VERSION = 0
@@ -45,21 +46,21 @@ def encode_header(kind: int, flags: int, stream: int, length: int) -> bytes:
     return HEADER.pack(VERSION, kind, flags, stream, length)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StreamOpened:
     """The peer opened a stream. `accept` or `reset` it; its data may come before that."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StreamAcked:
     """The peer accepted a stream opened here."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StreamData:
     """Bytes of a stream. Each must be given back to `consume` once it has been used up."""
 
@@ -67,33 +68,33 @@ class StreamData:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StreamFinished:
     """The peer sends no more on this stream."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StreamReset:
     """The peer dropped the stream; nothing more comes or goes on it."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StreamDrained:
     """Everything given to `send` has been framed."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class GoneAway:
     """The peer takes no new streams; those that exist go on."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class SessionEnded:
     """The session is over and all its streams with it. The last event."""
 

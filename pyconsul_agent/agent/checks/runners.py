@@ -10,7 +10,6 @@ import asyncio
 import random
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from importlib import import_module
 from typing import Protocol, cast
 
@@ -27,7 +26,7 @@ from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.base import record, seconds
 from pyconsul_agent.structs.checks import CheckType, kinds_of
 from pyconsul_agent.structs.health import HealthCheck
 
@@ -38,7 +37,7 @@ FIRST_RUN = 0.5
 ALIAS_REFRESH_S = 60.0
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Result:
     """`at_once` results show past any threshold."""
 
@@ -59,7 +58,7 @@ class DockerClient(Protocol):
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe: ...
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Tools:
     """What checks need of the world."""
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any, Literal
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.wire.gotypes import parse_duration
@@ -27,7 +27,7 @@ KNOWN = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
 COMMA = re.compile(r"(?<!\\),")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Port:
     """One port of a container, and where it is reached. `address` is empty for the node's own."""
 
@@ -37,7 +37,7 @@ class Port:
     outside: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Described:
     """A service with its checks."""
 

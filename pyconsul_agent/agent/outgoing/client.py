@@ -11,7 +11,6 @@ import asyncio
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
 
 from pyconsul_agent.agent.outgoing.answer import AnswerReader, Body, Head
 from pyconsul_agent.agent.outgoing.proxies import Proxies
@@ -23,6 +22,7 @@ from pyconsul_agent.env.failures import endpoint, reason, tls_reason
 from pyconsul_agent.env.timeouts import timeout_at
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout
+from pyconsul_agent.structs.base import record
 
 REDIRECTS_MAX = 10
 READ_BYTES = 64 * 1024
@@ -32,7 +32,7 @@ NO_END = "context deadline exceeded (Client.Timeout exceeded while reading body)
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Answer:
     """`problem` is why the body ended early, if it did."""
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from urllib.parse import urlsplit
 
 from pyconsul_agent.agent.outgoing.url import URL
+from pyconsul_agent.structs.base import struct
 
 WITH_BODY = {"POST", "PUT", "PATCH"}
 _NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -19,7 +20,7 @@ class BadRequest(ValueError):
     """It would say something else than was meant; the text is the reason."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class Request:
     """What to ask."""
 

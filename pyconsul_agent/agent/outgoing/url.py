@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from dataclasses import dataclass
 from urllib.parse import quote, unquote, urljoin, urlsplit
+
+from pyconsul_agent.structs.base import record
 
 PORTS = {"http": 80, "https": 443}
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
@@ -17,7 +18,7 @@ class BadURL(ValueError):
     """It cannot be asked; the text is the reason."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class URL:
     """Where to ask for what."""
 

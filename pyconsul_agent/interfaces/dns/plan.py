@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.resolve import packed_address
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.wire.dns import AAAA, AXFR, DS, NS, SOA, SRV, A, Record
 
 KINDS = frozenset({"service", "connect", "ingress", "node", "query", "addr"})
@@ -19,48 +20,48 @@ LATER_KINDS = KINDS | {"virtual"}
 _LABEL = re.compile(r"(?:\\.|[^\\.])+")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Refuse:
     """Outside of every zone and no recursor to ask."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Recurse:
     """Pass through to the recursors."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Reverse:
     """An address, by a name below `arpa.`; `address` is None when the name spells none."""
 
     address: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Apex:
     """SOA or NS of the zone."""
 
     type: int
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Unsupported:
     """Zone transfer."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Absent:
     """No name of ours."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Literal:
     """An address that is spelled in the name; empty `records` answer with nothing at all."""
 
     records: tuple[Record, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class NodeLookup:
     """A node, in `datacenter`."""
 
@@ -68,7 +69,7 @@ class NodeLookup:
     datacenter: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ServiceLookup:
     """Instances of a service, with `tag` unless it is empty."""
 
@@ -81,7 +82,7 @@ class ServiceLookup:
     """Only instances with a port of this name, and that port."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class VirtualLookup:
     """The virtual IP of a service in the mesh."""
 
@@ -89,7 +90,7 @@ class VirtualLookup:
     datacenter: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class QueryLookup:
     """A prepared query, by name or id."""
 

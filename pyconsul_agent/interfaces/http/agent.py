@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import ANYONE, VALID, needs
@@ -14,6 +13,7 @@ from pyconsul_agent.interfaces.http.filters import filtered
 from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, VERSION
 from pyconsul_agent.wire.gojson import Ordered
@@ -29,7 +29,7 @@ class OpenMonitor(Protocol):
     def __call__(self, level: str, *, json_lines: bool) -> AsyncIterator[bytes]: ...
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class AgentActions:
     """What the agent can be asked to do."""
 
@@ -40,7 +40,7 @@ class AgentActions:
     host: Callable[[], Mapping[str, Any]] = dict
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Identity:
     """Who this agent is."""
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import TypedDict
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.interfaces.http.server.head import milliseconds
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, secret_of
-from pyconsul_agent.structs.base import Duration
+from pyconsul_agent.structs.base import Duration, record
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, QuerySource
 from pyconsul_agent.version import REFERENCE, Presented
@@ -33,7 +33,7 @@ class ReadFields(TypedDict):
     filter: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Defaults:
     """What this agent fills in where a request leaves it out."""
 

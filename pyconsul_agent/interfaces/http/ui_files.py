@@ -12,7 +12,6 @@ import json
 import mimetypes
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
@@ -23,6 +22,7 @@ from wsgiref.handlers import format_date_time
 from pyconsul_agent.interfaces.http import ui_bundle
 from pyconsul_agent.interfaces.http.server.compression import accepts_gzip
 from pyconsul_agent.interfaces.http.server.message import Request, Response
+from pyconsul_agent.structs.base import record
 
 HTML = "text/html; charset=utf-8"
 PAGE = "index.html"
@@ -35,7 +35,7 @@ FOR_EVER = "public, max-age=31536000, immutable"
 _PLACE = re.compile(r"\{\{base\}\}([\w.-]*)")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class File:
     """A built-in file, and what its address ends with."""
 

@@ -5,13 +5,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import VALID, Access, needs
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.ipc.gate import Peer
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import INTERNAL_KEYRING_OPERATION
 from pyconsul_agent.structs.operator import KeyringResponse
@@ -57,7 +57,7 @@ class OpenMonitor(Protocol):
     def __call__(self, level: str, wake: Callable[[], None]) -> LogMonitor: ...
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class IPCActions:
     """What the agent can be asked to do. `reload` only starts it."""
 
@@ -68,7 +68,7 @@ class IPCActions:
     unmonitor: Callable[[Any], None]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Answer:
     """An error text, empty for success, and a body for the commands that have one."""
 
@@ -76,7 +76,7 @@ class Answer:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Command:
     """`form` is the request's body; `empty` the body that goes with an error."""
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 import types
 import typing
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from functools import cache
 from typing import Any, Literal
 
-from pyconsul_agent.structs.base import Duration, GoTime
+from pyconsul_agent.structs.base import Duration, GoTime, record
 
 Kind = Literal["text", "integer", "boolean", "list", "map", "struct"]
 
@@ -33,7 +33,7 @@ HIDDEN: Mapping[str, frozenset[str]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Field:
     """One step of a selector. `attribute` is where a struct keeps it; `inner` are the fields below.
 

@@ -17,7 +17,6 @@ alternative is tried first decides what an error says.
 from __future__ import annotations
 
 import string
-from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.query.bexpr import peg
@@ -39,12 +38,13 @@ from pyconsul_agent.query.bexpr.peg import (
     text_of,
 )
 from pyconsul_agent.query.bexpr.unquote import unquote
+from pyconsul_agent.structs.base import record
 
 DEPTH_MAX = 80
 """Each `not` is a level, each pair of parentheses two."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Match:
     """One comparison. `operator` is the name that errors show; `value` is None for those without one."""
 
@@ -53,21 +53,21 @@ class Match:
     value: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Not:
     """True when `part` is not."""
 
     part: Expression
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Both:
     """True when all parts are."""
 
     parts: tuple[Expression, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Either:
     """True when one part is."""
 

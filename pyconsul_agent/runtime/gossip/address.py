@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.structs.base import record
 
 PORT_MAX = 65535
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class JoinTarget:
     """One entry of a join: node name or "", host name or IP, port."""
 

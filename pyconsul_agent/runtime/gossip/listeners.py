@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import UserEvent
 
 NEW_LEADER = "consul:new-leader"
@@ -13,7 +13,7 @@ USER_EVENT_PREFIX = "consul:event:"
 """What users fire carries this prefix on the wire."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Listeners:
     """The agent above a node: told of user events, and of servers that (re)appeared."""
 

@@ -10,7 +10,6 @@ import asyncio
 import ipaddress
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 
 from pyconsul_agent.env.base import Address, Datagrams, Env
 from pyconsul_agent.env.log import Log
@@ -20,6 +19,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.tasks import TaskOwner
 from pyconsul_agent.serf.search import Search
 from pyconsul_agent.serf.snapshot import endpoint_text
+from pyconsul_agent.structs.base import struct
 from pyconsul_agent.structs.member import MemberEvent
 from pyconsul_agent.wire import known_servers, local_question
 from pyconsul_agent.wire.known_servers import KnownServer, Memory
@@ -33,7 +33,7 @@ CONTACTS_MAX = 64
 ANSWERS_PER_S_MAX = 50
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class SearchOptions:
     """`address` is where others find this agent's gossip, `joins` is whom its configuration names."""
 

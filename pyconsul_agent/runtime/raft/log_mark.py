@@ -15,14 +15,16 @@ from __future__ import annotations
 import os
 import struct
 import zlib
-from dataclasses import dataclass, replace
+from dataclasses import replace
+
+from pyconsul_agent.structs.base import record
 
 _LAYOUT = struct.Struct(">QQQI")
 _CRC = struct.Struct(">I")
 SIZE = _LAYOUT.size + _CRC.size
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Reached:
     """The highest that were durable."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock, Worker
@@ -18,11 +18,12 @@ from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
+from pyconsul_agent.structs.base import struct
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@struct
 class SnapshotPolicy:
     """When snapshots are taken by themselves: looked at every interval..2*interval, if so many entries came."""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import cast
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock
@@ -20,6 +19,7 @@ from pyconsul_agent.env.tls import RPC_PROTOCOLS, AgentTLS, covers
 from pyconsul_agent.env.tls_stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, NotTLS, secure
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.telemetry.sparing import SparingLog
 from pyconsul_agent.wire.netrpc import FirstByte
 from pyconsul_agent.wire.spiffe import is_of_connect
@@ -41,7 +41,7 @@ class PortProtocol(asyncio.StreamReaderProtocol):
             self.on_lost()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Accepted:
     """What is spoken on a connection from now on. `anonymous`: by somebody who need not have a certificate."""
 

@@ -7,7 +7,6 @@ by `client.router` and `server.dispatch`.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from typing import TypeVar
 
 from pyconsul_agent.env.base import Clock
@@ -17,6 +16,7 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import Done, ServerSession
 from pyconsul_agent.runtime.tasks import TaskOwner
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -33,7 +33,7 @@ CALL_TIMEOUT_S = 700.0
 """Longer than the longest blocking query with its jitter and hold time; only a broken server exceeds it."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ServerAddress:
     """A server as gossip knows it. `name` is its node name, `host` and `port` where its RPC port is."""
 

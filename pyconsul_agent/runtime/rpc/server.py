@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -22,6 +22,7 @@ from pyconsul_agent.runtime.rpc.accept import Accepted, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, MuxStream, close_writer
 from pyconsul_agent.runtime.rpc.plain_calls import PlainCalls, ServePlain
 from pyconsul_agent.runtime.tasks import TaskOwner
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, RequestHeader
 
@@ -38,7 +39,7 @@ class RPCService(Protocol):
         """The encoded reply. Raises RPCError or RaftError, whose text is the answer."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class RPCLimits:
     """Bounds of the port. Seconds and bytes."""
 

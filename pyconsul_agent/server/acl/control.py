@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import Access
@@ -12,6 +11,7 @@ from pyconsul_agent.server.acl.web import Web
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.seams import Endpoint, Guarding, Remote, unguarded
+from pyconsul_agent.structs.base import record
 
 
 class Family(Protocol):
@@ -38,7 +38,7 @@ async def everybody(what: str, access: Access, secret: str) -> None:
 Duty = tuple[str, Callable[[], Coroutine[Any, Any, None]]]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class AccessControl:
     """As the parts of a server want it. The defaults are those of a server whose ACLs are off."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
@@ -16,6 +16,7 @@ from pyconsul_agent.server.seams import Endpoint, Proposer
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
@@ -23,7 +24,7 @@ from pyconsul_agent.structs.txn import TxnError, TxnOp, TxnResult
 from pyconsul_agent.version import REFERENCE, Presented
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Checked:
     """Operations that may be run, with their places in the request, or what speaks against them."""
 

@@ -6,11 +6,10 @@ Pure: the driver (autopilot.py) brings what raft, gossip and the servers themsel
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from functools import cmp_to_key
 
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, duration, seconds
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, duration, record, seconds
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
@@ -35,7 +34,7 @@ NEVER = Duration(-1)
 SERF_STATUS = {ALIVE: MemberStatus.ALIVE, FAILED: MemberStatus.FAILED, LEFT: MemberStatus.LEFT}
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Moment:
     """One instant on both clocks: monotonic seconds to reckon with, wall nanoseconds to show."""
 
@@ -49,7 +48,7 @@ class Moment:
         return GoTime(whole, rest, 0)  # compat: of a server whose zone is UTC, not the -1 of Go's time.UTC
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Standing:
     """A server of the raft configuration as last judged. `role` and `node_status` are raft-autopilot's words."""
 
@@ -72,7 +71,7 @@ class Standing:
         return self.role in (LEADER, VOTER)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class LeaderPosition:
     """The leader, and where its log ends."""
 
@@ -183,7 +182,7 @@ def promotable(servers: Iterable[Standing], config: AutopilotConfig, now: float,
     ]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Removals:
     """Dead servers: raft ids to take out, and names of members to turn from failed to left."""
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from binascii import b2a_base64
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
 from pyconsul_agent.agent.plain_reads import Reads
@@ -22,6 +21,7 @@ from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import IndexedDirEntries
@@ -42,7 +42,7 @@ _NUMBERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
 _SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Form:
     """`found` and `absent` take index, milliseconds of last contact, date, length and body."""
 

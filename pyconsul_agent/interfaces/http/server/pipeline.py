@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from urllib.parse import quote
 
 from pyconsul_agent.acl.access import enforce
@@ -38,7 +38,7 @@ from pyconsul_agent.interfaces.http.server.message import (
     text_response,
 )
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
-from pyconsul_agent.structs.base import fill, value
+from pyconsul_agent.structs.base import fill, record, value
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED
 
 READING = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -56,7 +56,7 @@ Observe = Callable[[str, str, int, float], None]
 """observe(pattern of the route, method, status, seconds)"""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Rules:
     """The agent's `http_config` and the like."""
 

@@ -7,11 +7,11 @@ redirected to the one with it. The methods stand in the order in which `Allow` n
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.interfaces.http.server.message import Request, Response
+from pyconsul_agent.structs.base import record
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -21,7 +21,7 @@ def by_servers(permission: str) -> Access:
     return Access(permission, looks_at_token=False)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Route:
     """One endpoint. `access` says what is asked of its callers, so none exists without an answer to that question.
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from pyconsul_agent.structs.base import record
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Timeouts:
     """None of them limits a handler, so a blocking query waits as long as it asks to."""
 
