@@ -67,7 +67,7 @@ def _upstreams(
     for place, own in enumerate(rows):
         if _is_service(own):
             config = {key: _as_map(item) for key, item in (central.get(own.destination_name) or {}).items()}
-            gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or proxy.mesh_gateway.mode)
+            gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or "")
             rows[place] = replace(
                 own,
                 config=_overlaid(config, own.config or {}) or None,

@@ -94,8 +94,8 @@ def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
             Ordered((key, value) for key, value in each.items() if key != "Datacenter" or value) for each in upstreams
         ]
     if paths := (shown.get("Expose") or {}).get("Paths"):
-        for path in paths:
-            path.setdefault("ParsedFromCheck", False)
+        rows = [Ordered(path, ParsedFromCheck=path.get("ParsedFromCheck", False)) for path in paths]
+        shown["Expose"] = Ordered(shown["Expose"], Paths=rows)
     return Ordered(shown)
 
 
