@@ -39,14 +39,13 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, TOO_MANY, chunks, close_stream, rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
-from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
+from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
 
 LINGER_S = 0.5
 LINGER_BYTES_MAX = 8 * 1024 * 1024
 EOF_GRACE_S = 0.5
 """How long an answer may still take when the client has closed its sending half, or all of it."""
 PIPELINED_MAX = 16
-NEVER = float("inf")
 
 
 Recorder = Callable[[Request], Callable[[int], None]]
@@ -80,7 +79,7 @@ class Shared(Protocol):
         """The Date header's value."""
 
 
-class Connection(asyncio.Protocol):
+class Connection(TimedProtocol):
     """The asyncio protocol between the reader of requests and the pipeline that answers them."""
 
     __slots__ = (
@@ -88,13 +87,9 @@ class Connection(asyncio.Protocol):
         "_busy",
         "_client",
         "_closing",
-        "_deadline",
         "_drained",
         "_dropped",
         "_ending",
-        "_filed",
-        "_instant",
-        "_loop",
         "_paused",
         "_reader",
         "_refused",
@@ -106,8 +101,8 @@ class Connection(asyncio.Protocol):
     )
 
     def __init__(self, server: Shared) -> None:
+        super().__init__(server.deadlines)
         self._server = server
-        self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._client = ""
         self._reader: RequestReader | None = None
@@ -125,10 +120,6 @@ class Connection(asyncio.Protocol):
         self._drained: asyncio.Future[None] | None = None
         """Waited for until the client has read enough."""
         self._ending: asyncio.TimerHandle | None = None
-        self._deadline = NEVER
-        self._filed = NEVER
-        """The deadline that `server.deadlines` knows of, at `instant`; it may be earlier than the real one."""
-        self._instant = 0
 
     # --- asyncio ----------------------------------------------------------------------------------------------
 
@@ -489,39 +480,14 @@ class Connection(asyncio.Protocol):
 
     # --- time -------------------------------------------------------------------------------------------------
 
-    def _expect(self, timeout_s: float) -> None:
-        """Something must come within `timeout_s`. What is filed is moved lazily: most deadlines are only put off."""
-        self._deadline = self._loop.time() + timeout_s
-        if self._filed > self._deadline:
-            self._file()
-
-    def _file(self) -> None:
-        deadlines = self._server.deadlines
-        if self._instant:
-            deadlines.remove(self, self._instant)
-        self._instant = deadlines.add(self, self._deadline)
-        self._filed = self._deadline
-
-    def _stop_timer(self) -> None:
-        self._deadline = NEVER
-
     def _cancel_timers(self) -> None:
         self._closing = True
-        self._deadline = NEVER
-        if self._instant:
-            self._server.deadlines.remove(self, self._instant)
-            self._instant = 0
+        self._cancel_deadline()
         if self._ending is not None:
             self._ending.cancel()
 
-    def late(self) -> None:
-        """The filed deadline has come; it need not be the real one."""
-        self._instant, self._filed = 0, NEVER
+    def _timed_out(self) -> None:
         if self._closing:
-            return
-        if self._loop.time() < self._deadline:
-            if self._deadline != NEVER:
-                self._file()
             return
         reader = self._reader
         in_body = reader is not None and reader.in_body

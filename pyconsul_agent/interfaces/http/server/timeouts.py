@@ -1,8 +1,14 @@
-"""How long an HTTP client may keep the server waiting."""
+"""How long an HTTP client may keep the server waiting, and the deadline of a connection."""
 
 from __future__ import annotations
 
+import asyncio
+from abc import ABC, abstractmethod
+
+from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.structs.base import record
+
+NEVER = float("inf")
 
 
 @record
@@ -17,3 +23,50 @@ class Timeouts:
     """Until the client takes more of its answer."""
     idle_s: float = 120.0
     """Between requests."""
+
+
+class TimedProtocol(asyncio.Protocol, ABC):
+    """A connection with one deadline. What is filed is moved lazily: most deadlines are only put off."""
+
+    __slots__ = ("_deadline", "_deadlines", "_filed", "_instant", "_loop")
+
+    def __init__(self, deadlines: Deadlines) -> None:
+        self._deadlines = deadlines
+        self._loop = asyncio.get_running_loop()
+        self._deadline = NEVER
+        self._filed = NEVER
+        """The deadline that `deadlines` knows of, at `instant`; it may be earlier than the real one."""
+        self._instant = 0
+
+    @abstractmethod
+    def _timed_out(self) -> None:
+        """What was expected has not come."""
+
+    def late(self) -> None:
+        """The filed deadline has come; it need not be the real one."""
+        self._instant, self._filed = 0, NEVER
+        if self._loop.time() >= self._deadline:
+            self._timed_out()
+        elif self._deadline != NEVER:
+            self._file()
+
+    def _expect(self, timeout_s: float) -> None:
+        """Something must come within `timeout_s`."""
+        self._deadline = self._loop.time() + timeout_s
+        if self._filed > self._deadline:
+            self._file()
+
+    def _file(self) -> None:
+        if self._instant:
+            self._deadlines.remove(self, self._instant)
+        self._instant = self._deadlines.add(self, self._deadline)
+        self._filed = self._deadline
+
+    def _stop_timer(self) -> None:
+        self._deadline = NEVER
+
+    def _cancel_deadline(self) -> None:
+        self._deadline = NEVER
+        if self._instant:
+            self._deadlines.remove(self, self._instant)
+            self._instant = 0
