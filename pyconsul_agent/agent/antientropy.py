@@ -78,6 +78,8 @@ class AntiEntropy:
         self._latest_ended: asyncio.Event | None = None
         """Set at the end of the sync that carries the latest change."""
         self._is_stalled = False
+        self._has_compared = False
+        """The first comparison asks the leader: a server that started with us may not have applied its log yet."""
 
     def changed(self) -> None:
         """Something local has changed."""
@@ -185,12 +187,13 @@ class AntiEntropy:
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
             token=self._agent_token(),
-            allow_stale=True,
+            allow_stale=self._has_compared,
             max_stale_duration=duration(STALE_S),
         )
         node, services = await self._remote_services(asked)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, asked)).health_checks or ()
         self._state.compare(node, services, checks)
+        self._has_compared = True
         await self._write()
 
     async def _remote_services(self, asked: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:

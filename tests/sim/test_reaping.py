@@ -1,10 +1,13 @@
 """A dead node goes from members and catalog when its rule says so, and stays away."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
+from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.sim.world import World
+from tests.sim.single import send
 from tests.sim.test_cluster import Example
 
 AFTER_S = 180.0
@@ -32,4 +35,26 @@ def test_a_dead_client_is_forgotten_after_minutes(rule):
         await example.cluster.stop()
 
     with World(seed=5) as world:
+        world.run(scenario(world))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_service_that_its_agent_no_longer_has_goes_at_once_after_a_restart(seed):
+    """A server that has only just started would show an empty catalog to a stale read."""
+
+    async def scenario(world):
+        example = await Example(world, servers=1).up()
+        server = example.nodes["server1"]
+        await asyncio.sleep(10)
+        row = {"Node": "server1", "Address": server.ip, "SkipNodeUpdate": True, "Service": {"Service": "old"}}
+        assert await send(example, "/v1/catalog/register", row) == (200, "true")
+        example.nodes["client1"].kill()
+        server.kill()
+        with patch.object(AntiEntropy, "server_appeared"):  # its second sync may come too early as well
+            server.start()
+            await asyncio.sleep(10)
+        assert await example.json("server1", "/v1/catalog/service/old") == []
+        await example.cluster.stop()
+
+    with World(seed=seed) as world:
         world.run(scenario(world))
