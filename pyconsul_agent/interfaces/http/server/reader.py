@@ -6,6 +6,7 @@ httptools calls the `on_...` methods while `feed` runs. What was read goes to a 
 * No other reader may see another end of a request (smuggling): two ways to tell the length are refused, and a request
   with bare line ends, which Go takes, is the last of its connection.
 * What is refused is answered as Go answers it, and ends the connection.
+* An offer to change protocols (`Upgrade`) is ignored, as Go ignores it.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class RequestReader:
         "_parser",
         "_pipeline",
         "_sink",
+        "_upgrading",
         "between",
         "complete",
         "head",
@@ -88,6 +90,8 @@ class RequestReader:
         self._parser: Any = httptools.HttpRequestParser(self)
         self._last = False
         """The request in work is the last one, whatever it says."""
+        self._upgrading = False
+        """The parser is about to stop behind a head with `Upgrade`, or is being replaced for that reason."""
         self.head = Head()
         self._headers: dict[str, str] = {}
         self.head_bytes = 0
@@ -112,7 +116,7 @@ class RequestReader:
         if not self.in_body:
             self.head_bytes += len(data)
         try:
-            self._parser.feed_data(data)
+            self._parse(data)
             if not self.in_body and self.head_bytes > self._head_bytes_max:
                 raise head_too_large()
         except httptools.HttpParserCallbackError as error:
@@ -122,13 +126,34 @@ class RequestReader:
             return cause.response
         except Refused as refused:
             return refused.response
-        except httptools.HttpParserUpgrade:
-            return bad().response
         except httptools.HttpParserInvalidMethodError:
             return self._odd_method(data)
         except httptools.HttpParserError as error:
             return self._malformed(data, str(error), first)
         return None
+
+    def _parse(self, data: bytes | memoryview) -> None:
+        while True:
+            try:
+                self._parser.feed_data(data)
+                return
+            except httptools.HttpParserUpgrade as upgrade:
+                data = memoryview(data)[upgrade.args[0] :]
+            if not self._upgrading:  # CONNECT
+                raise bad()
+            self._resume_at_body()
+
+    def _resume_at_body(self) -> None:
+        """The parser skips the body of a request with `Upgrade`. A head of equal framing leads a new one to it."""
+        head, headers = self.head, self._headers
+        is_chunked = "transfer-encoding" in headers
+        length = b"Transfer-Encoding: chunked" if is_chunked else b"Content-Length: %d" % (head.length or 0)
+        connection = b"keep-alive" if head.keep_alive else b"close"
+        self._parser = httptools.HttpRequestParser(self)
+        self._parser.feed_data(b"PUT / HTTP/1.1\r\nConnection: %s\r\n%s\r\n\r\n" % (connection, length))
+        self.head, self._headers, self._upgrading = head, headers, False
+        if not is_chunked and not head.length:
+            self.on_message_complete()
 
     def _malformed(self, data: bytes, error: str, first: bool) -> Response | None:
         self._log.debug("Malformed request", from_=self._client, error=error[:200])
@@ -182,6 +207,8 @@ class RequestReader:
         headers.setdefault(key, value.decode("utf-8", "surrogateescape"))
 
     def on_headers_complete(self) -> None:
+        if self._upgrading:
+            return
         head = self.head
         self.head_bytes = 0
         head.method = self._parser.get_method().decode("ascii")
@@ -206,6 +233,7 @@ class RequestReader:
             if expect.lower() != "100-continue":
                 raise Refused(Response(417, close=True))
             self._sink.continues()
+        self._upgrading = self._parser.should_upgrade() and head.method != "CONNECT"
         self.in_body = True
         self._sink.body_begins()
         if self._is_streamed(head):
@@ -243,6 +271,8 @@ class RequestReader:
         return refusal or self._pipeline.dressed(body_too_large(size, head.body_limit, target.route.body_setting))
 
     def on_message_complete(self) -> None:
+        if self._upgrading:
+            return
         self.in_body = False
         self.between = True
         self.complete += 1
