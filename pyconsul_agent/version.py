@@ -75,6 +75,8 @@ class Presented:
 
     long_transactions: bool = _since(1, 14)
     """A transaction may have 128 operations instead of 64."""
+    raft_last_index: bool = _since(1, 16)
+    """Each server in the raft configuration has its `LastIndex`."""
     operator_usage: bool = _since(1, 15)
     """`/v1/operator/usage` exists."""
     long_parameter_names: bool = _since(1, 16)

@@ -96,7 +96,7 @@ def offered(
             datacenter=own, draw=env.random, uuid=env.uuid, others=datacenters.others, remote=remote,
             tokens=access.tokens, log=log, presented=config.presented,
         ),
-        RaftOperator(raft, raft, core.lan),
+        RaftOperator(raft, raft, core.lan, standings, config.presented),
         UsageOperator(store, blocking, own, datacenters.others, remote),
         ConfigEntries(
             store, raft, blocking, prove=consistency.prove, connect_enabled=connect_enabled, presented=config.presented

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import Duration, GoTime, struct, wire
+from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
 
 
 @struct
@@ -116,6 +116,7 @@ class RaftServer:
     leader: bool = wire("Leader", default=False)
     protocol_version: str = wire("ProtocolVersion", default="")
     voter: bool = wire("Voter", default=False)
+    last_index: int = later("LastIndex", default=0)
 
 
 @struct

@@ -31,6 +31,7 @@ from pyconsul_agent.structs.requests import (
     RaftRemovePeerRequest,
     TransferLeaderRequest,
 )
+from pyconsul_agent.version import REFERENCE, Presented
 
 UNKNOWN_NODE = "(unknown)"
 
@@ -87,10 +88,19 @@ class AutopilotOperator:
 class RaftOperator:
     """The servers of the cluster, to look at, to remove and to make the leader."""
 
-    def __init__(self, leadership: Leadership, membership: Membership, members: MemberView) -> None:
+    def __init__(
+        self,
+        leadership: Leadership,
+        membership: Membership,
+        members: MemberView,
+        standings: Callable[[], Mapping[str, Standing]] = dict,
+        presented: Presented = REFERENCE,
+    ) -> None:
         self._leadership = leadership
         self._membership = membership
         self._members = members
+        self._standings = standings
+        self._presented = presented
 
     def endpoints(self) -> list[Endpoint]:
         """The methods of this service."""
@@ -104,6 +114,7 @@ class RaftOperator:
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:
         """The servers with their names; the index is 0, as raft 1.3 does not tell it."""
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
+        standings = self._standings() if self._presented.raft_last_index else {}
         servers = []
         for server in self._servers():
             member = tags.get(server.id)
@@ -115,6 +126,7 @@ class RaftOperator:
                     leader=server.address == self._leadership.leader_address,
                     protocol_version=member.tags.get("raft_vsn", "unknown") if member else "unknown",
                     voter=server.suffrage == Suffrage.VOTER,
+                    last_index=standings[server.id].last_index if server.id in standings else 0,
                 )
             )
         return RaftConfigurationResponse(servers=tuple(servers), index=0)

@@ -117,8 +117,8 @@ class Rows:
         return await self._read(request, self._kind.asked, self._key(request))
 
     async def get_by_name(self, request: Request) -> Response:
-        """Read one by its name."""
-        name = request.path.removeprefix(f"{self._one}name/")
+        """Read one by its name. The Go client escapes a slash in it twice; no name has a percent sign."""
+        name = request.path.removeprefix(f"{self._one}name/").replace("%2F", "/")
         if not name:
             raise bad_request(f"Missing {self._kind.said} Name")
         return await self._read(request, self._kind.by_name, name)

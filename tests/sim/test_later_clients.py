@@ -1,0 +1,29 @@
+"""Fields that current client libraries send and read, on whole agents in virtual time."""
+
+import asyncio
+
+from testbed.acl_cluster import simulate
+from tests.sim.single import send, with_agents
+from tests.sim.test_versions import EACH_VERSION
+
+
+@EACH_VERSION
+def test_later_versions_show_the_last_index_in_the_raft_configuration(version, later):
+    async def scenario(run):
+        await send(run, "/v1/kv/k")
+        (written,) = await run.json("server1", "/v1/kv/k")
+        await asyncio.sleep(5)  # autopilot asks the servers at intervals
+        (server,) = (await run.json("client1", "/v1/operator/raft/configuration"))["Servers"]
+        assert server["LastIndex"] >= written["ModifyIndex"] if later else "LastIndex" not in server
+
+    with_agents(scenario, version)
+
+
+def test_a_policy_is_found_by_a_name_whose_slash_the_go_client_escaped_twice():
+    async def scenario(site):
+        api = await site.server(present_version="1.16.4")
+        for slash in ("/", "%2F", "%252F"):
+            found = await api.ok(f"GET /v1/acl/policy/name/builtin{slash}global-read-only")
+            assert found["Name"] == "builtin/global-read-only"
+
+    simulate(scenario)
