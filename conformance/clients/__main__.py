@@ -1,6 +1,6 @@
 """Official clients against our agent: `python -m conformance.clients [--long] [NAME...]`.
 
-Names are the keys of CLIENTS. They run at the same time, each with an agent of its own. Each step prints its result;
+Names are the keys of CLIENTS. They run side by side, each with an agent of its own. Each step prints its result;
 closes with 'N passed, N failed, N skipped'. A client that cannot be had is skipped with the reason, in CI it fails.
 `--long` runs the long form of what has one; `--real` has a real Consul in our agent's place, to judge the steps.
 """
@@ -15,7 +15,16 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from conformance.agents import Checks
-from conformance.clients import https, libraries, patroni, prometheus, provisioning
+from conformance.clients import (
+    go_client,
+    https,
+    libraries,
+    patroni,
+    prometheus,
+    prometheus_discovery,
+    provisioning,
+    spring_cloud,
+)
 from conformance.clients.scenario import Scenario
 from testbed.processes import OURS
 from testbed.programs import Missing, real_consul
@@ -27,11 +36,17 @@ CLIENTS: dict[str, Callable[[Scenario], None]] = {
     "prometheus": prometheus.run,
     "patroni": patroni.run,
     "https": https.run,
+    "go": go_client.default_version,
+    "go-later": go_client.later_version,
+    "prometheus3": prometheus_discovery.run,
+    "spring": spring_cloud.run,
     "terraform": provisioning.terraform,
     "ansible": provisioning.ansible,
 }
 LARGE = ("terraform", "ansible")
 """Slow to install: they run only by name or with `--long`."""
+COMPILED = ("go", "go-later", "prometheus3", "spring")
+"""These run after the others, whose sessions and checks could expire while compilers and a JVM take the processors."""
 
 
 def drive(name: str, long: bool, program: tuple[str, ...]) -> Checks:
@@ -63,7 +78,8 @@ def main() -> int:
     names = options.names or [name for name in CLIENTS if options.long or name not in LARGE]
     agent = (real_consul(),) if options.real else OURS
     with ThreadPoolExecutor(len(names)) as pool:
-        results = list(pool.map(lambda name: drive(name, options.long, agent), names))
+        groups = [name for name in names if name not in COMPILED], [name for name in names if name in COMPILED]
+        results = [one for group in groups for one in pool.map(lambda name: drive(name, options.long, agent), group)]
     passed, failed, skipped = (sum(getattr(r, word) for r in results) for word in ("passed", "failed", "skipped"))
     print(f"{passed} passed, {failed} failed, {skipped} skipped", flush=True)
     return 1 if failed or not passed + skipped else 0

@@ -9,9 +9,11 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,6 +23,10 @@ from testbed.programs import Missing, program
 HERE = Path(__file__).resolve().parent
 DEBIAN11 = HERE.parents[1] / "scripts" / "debian11"
 INSTALL_TIMEOUT_S = 180
+BUILD_TIMEOUT_S = 900
+SHORT_LIVED_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+_GO_BUILD = threading.Lock()
+"""Builds at the same time would each compile the standard library."""
 
 
 def cache() -> Path:
@@ -94,6 +100,49 @@ def conda_programs(name: str) -> Path:
         call(program("micromamba"), "create", "-qy", *where, *pins.read_text().split())
 
     return installed(name, (pins,), install) / "prefix"
+
+
+def _files(source: Path) -> tuple[Path, ...]:
+    return tuple(sorted(path for path in source.rglob("*") if path.is_file()))
+
+
+def _build(folder: Path, variables: dict[str, str], *command: str) -> None:
+    """Raises RuntimeError, not Missing: a program of ours that does not compile is no reason to skip."""
+    done = subprocess.run(
+        command, cwd=folder, env=os.environ | variables, timeout=BUILD_TIMEOUT_S,
+        stdin=subprocess.DEVNULL, capture_output=True, text=True,
+    )  # fmt: skip
+    if done.returncode:
+        raise RuntimeError(f"{' '.join(command)}: {(done.stdout + done.stderr).strip()[-1200:]}")
+
+
+def go_program(name: str) -> str:
+    """The program in the folder NAME. Go 1.21 or later fetches the toolchain that its go.mod names. Raises Missing."""
+    source = HERE / name
+
+    def install(folder: Path) -> None:
+        go = program("go")
+        if not call(go, "env", "GOTOOLCHAIN"):
+            raise Missing(f"{go} is older than Go 1.21")
+        (version,) = re.findall(r"^go (\S+)", (source / "go.mod").read_text(), re.MULTILINE)
+        variables = {"GOTOOLCHAIN": f"go{version}", "CGO_ENABLED": "0"}
+        with _GO_BUILD:
+            _build(source, variables, go, "build", "-buildvcs=false", "-ldflags=-s", "-o", str(folder / "program"))
+
+    return str(installed(name, _files(source), install) / "program")
+
+
+def java_class_path(name: str) -> str:
+    """The class path of the Maven project in the folder NAME. Raises Missing."""
+
+    def install(folder: Path) -> None:
+        program("javac")
+        shutil.copytree(HERE / name, folder, dirs_exist_ok=True)
+        variables = {"MAVEN_OPTS": " ".join((*SHORT_LIVED_JVM, os.environ.get("MAVEN_OPTS", "")))}
+        _build(folder, variables, program("mvn"), "-B", "-q", "compile", "dependency:copy-dependencies")
+
+    target = installed(name, _files(HERE / name), install) / "target"
+    return f"{target}/classes:{target}/dependency/*"
 
 
 def debian11(package: str, path: str) -> str:

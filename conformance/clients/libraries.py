@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Mapping, Sequence
 
 from conformance.clients.installs import HERE, node_client, python_client
 from conformance.clients.scenario import Scenario
@@ -13,17 +14,23 @@ from testbed.programs import program
 DRIVE_TIMEOUT_S = 90
 
 
+def count_reports(
+    scenario: Scenario, command: Sequence[str], timeout_s: float, env: Mapping[str, str] | None = None
+) -> None:
+    """Run a driving program and count what it reports."""
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=timeout_s, stdin=subprocess.DEVNULL, cwd=ROOT, env=env
+    )
+    for line in done.stdout.splitlines():
+        report = json.loads(line)
+        scenario.note(report["step"], report["good"], report["detail"])
+    scenario.note("its program reached its end", done.returncode == 0, done.stderr[-1500:])
+
+
 def drive(scenario: Scenario, address: str, *command: str) -> None:
-    """Run a driving program against a server of its own, and count what it reports."""
+    """Run a driving program against a server of its own."""
     with scenario.agent(address, "-node-meta=rack:r1"):
-        done = subprocess.run(
-            [*command, address, str(HTTP_PORT), scenario.name],
-            capture_output=True, text=True, timeout=DRIVE_TIMEOUT_S, stdin=subprocess.DEVNULL, cwd=ROOT,
-        )  # fmt: skip
-        for line in done.stdout.splitlines():
-            report = json.loads(line)
-            scenario.note(report["step"], report["good"], report["detail"])
-        scenario.note("its program reached its end", done.returncode == 0, done.stderr[-1500:])
+        count_reports(scenario, [*command, address, str(HTTP_PORT), scenario.name], DRIVE_TIMEOUT_S)
 
 
 def py_consul(scenario: Scenario) -> None:

@@ -6,7 +6,6 @@ It is Debian 11's (2.24): Debian 12's is built without the discovery of Consul s
 from __future__ import annotations
 
 import json
-import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -112,20 +111,9 @@ def run(scenario: Scenario) -> None:
         with tempfile.TemporaryDirectory(prefix="prometheus-") as folder:
             config = Path(folder) / "prometheus.yml"
             config.write_text(CONFIG.format(agent=f"{ADDRESS}:{HTTP_PORT}"))
-            log = (Path(folder) / "log").open("wb")
-            process = subprocess.Popen(
-                [binary, f"--config.file={config}", f"--storage.tsdb.path={folder}/data",
-                 f"--web.listen-address={ADDRESS}:{PORT}"],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT,
-            )  # fmt: skip
-            try:
+            flags = (f"--storage.tsdb.path={folder}/data", f"--web.listen-address={ADDRESS}:{PORT}")
+            with scenario.process((binary, f"--config.file={config}", *flags), Path(folder) / "log"):
                 follow(scenario, agent, one, two)
-            finally:
-                process.terminate()
-                process.wait()
-                log.close()
-                if scenario.checks.failed:
-                    print(Path(log.name).read_text(errors="replace")[-3000:])
 
 
 def follow(scenario: Scenario, agent: Agent, one: int, two: int) -> None:

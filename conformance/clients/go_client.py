@@ -1,0 +1,57 @@
+"""Consul's Go client: the program in go/ drives clusters with default deny and encrypted gossip."""
+
+from __future__ import annotations
+
+import base64
+import json
+
+from conformance.acl_peer import manage, ready
+from conformance.agents import Agent, cluster, leader_known
+from conformance.clients.installs import go_program
+from conformance.clients.libraries import count_reports
+from conformance.clients.scenario import FOLLOW_S, Scenario
+from pyconsul_agent.version import CONSUL_VERSION
+from testbed.acl import DEFAULT_DENY, MANAGEMENT
+from testbed.issuer import Issuer
+from testbed.processes import HTTP_PORT
+
+FLAGS = (DEFAULT_DENY, f"-encrypt={base64.b64encode(bytes(range(32))).decode()}")
+DRIVE_TIMEOUT_S = 280
+
+
+def drive(scenario: Scenario, binary: str, agent: Agent, server: str, version: str) -> None:
+    """Run the program as soon as the agent's node can have sessions."""
+    ready(agent)
+    scenario.until("the node is in the catalog", lambda: manage(agent, "GET", f"health/node/{agent.name}"), FOLLOW_S)
+    issuer = Issuer()
+    variables = {
+        "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}",
+        "CONSUL_HTTP_TOKEN": MANAGEMENT,
+        "SERVER_HTTP_ADDR": f"{server}:{HTTP_PORT}",
+        "AUTH_METHOD_CONFIG": json.dumps(issuer.config),
+        "BEARER_TOKEN": issuer.jwt("bob"),
+    }
+    count_reports(scenario, (binary, version), DRIVE_TIMEOUT_S, variables)
+
+
+def default_version(scenario: Scenario) -> None:
+    """One server that presents the default version."""
+    binary = go_program("go")
+    with scenario.agent("127.0.21.8", *FLAGS) as agent:
+        drive(scenario, binary, agent, agent.address, CONSUL_VERSION)
+
+
+def later_version(scenario: Scenario) -> None:
+    """A client agent and two servers that present 1.22."""
+    binary = go_program("go")
+    first, second, client = "127.0.21.9", "127.0.21.10", "127.0.21.11"
+    flags = (*FLAGS, *scenario.presenting("1.22"))
+    joining = (f"-retry-join={first}", "-retry-interval=1s")
+    with cluster(scenario.checks) as start:
+        ready(  # a client agent that asks for a token before it exists refuses it for 30 s
+            start(scenario.program, "first", first, "-server", "-bootstrap-expect=2", *flags),
+            start(scenario.program, "second", second, "-server", "-bootstrap-expect=2", *flags, *joining),
+        )
+        agent = start(scenario.program, "client", client, *flags, *joining)
+        scenario.until("the client agent has joined", lambda: leader_known(agent), FOLLOW_S)
+        drive(scenario, binary, agent, first, "1.22")

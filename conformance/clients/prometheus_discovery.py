@@ -1,0 +1,86 @@
+"""Prometheus 3: its own discovery code, run by the program in prometheus3/, follows a changing catalog."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from pathlib import Path
+
+from conformance.acl_peer import manage, ready
+from conformance.agents import Agent
+from conformance.clients.installs import go_program
+from conformance.clients.scenario import Scenario, token_with
+from testbed.acl import DEFAULT_DENY
+from testbed.processes import HTTP_PORT
+
+ADDRESS = "127.0.21.6"
+RULES = """
+agent_prefix "" { policy = "read" }
+node_prefix "" { policy = "read" }
+service_prefix "" { policy = "read" }
+service "consul" { policy = "deny" }
+"""
+JOBS = {
+    "all": {},
+    "filter by tag": {"filter": '"metrics" in ServiceTags'},
+    "filter by node": {"filter": 'NodeMeta.env == "test"'},
+    "health_filter": {"services": ["web"], "health_filter": 'Checks.Status == "passing"'},
+    "tags and node_meta": {"tags": ["metrics", "v1"], "node_meta": {"env": "live"}, "allow_stale": False},
+}
+
+
+def run(scenario: Scenario) -> None:
+    """Under default deny, and with the first version that applies `filter` to the list of services."""
+    binary = go_program("prometheus3")
+    with scenario.agent(ADDRESS, DEFAULT_DENY, *scenario.presenting("1.16.4")) as agent:
+        ready(agent)
+        shared = {"server": f"{ADDRESS}:{HTTP_PORT}", "refresh_interval": "100ms", "token": token_with(agent, RULES)}
+        jobs = json.dumps({name: shared | job for name, job in JOBS.items()})
+        with tempfile.TemporaryDirectory() as folder, scenario.process((binary, jobs), Path(folder) / "log"):
+            follow(scenario, agent, Path(folder) / "log")
+
+
+def targets(log: Path, job: str) -> dict[str, dict[str, str]]:
+    """The labels of a job's current targets, by service ID. Raises AssertionError if the discovery logged an error."""
+    groups = {}
+    for line in log.read_text().split("\n")[:-1]:
+        assert line.startswith("{"), line
+        if (update := json.loads(line))["job"] == job:
+            groups[update["service"]] = [update["labels"] | target for target in update["targets"] or ()]
+    return {target["__meta_consul_service_id"]: target for group in groups.values() for target in group}
+
+
+def follow(scenario: Scenario, agent: Agent, log: Path) -> None:
+    """The steps. Each instance has a node of the same name."""
+
+    def register(name: str, env: str, *tags: str, status: str = "passing") -> None:
+        body = {
+            "Node": name, "Address": ADDRESS, "NodeMeta": {"env": env},
+            "Service": {"ID": name, "Service": name[:-1], "Port": 80, "Tags": tags, "Meta": {"team": "sales"}},
+            "Check": {"Name": "up", "ServiceID": name, "Status": status},
+        }  # fmt: skip
+        manage(agent, "PUT", "catalog/register", body)
+
+    def finds(job: str, step: str, *wanted: str) -> None:
+        scenario.becomes(f"{job}: {step}", lambda: sorted(targets(log, job)), list(wanted))
+
+    register("db1", "test")
+    register("web1", "live", "metrics", "v1")
+    register("web2", "live", "metrics")
+    finds("all", "what the token may read", "db1", "web1", "web2")
+    finds("filter by tag", "matching services", "web1", "web2")
+    finds("filter by node", "matching services", "db1")
+    finds("health_filter", "matching instances", "web1", "web2")
+    finds("tags and node_meta", "matching instances", "web1")
+    labels = targets(log, "all")["web1"]
+    wanted = {"dc": "dc1", "health": "passing", "metadata_env": "live", "service_metadata_team": "sales"}
+    scenario.note("labels", {name: labels[f"__meta_consul_{name}"] for name in wanted} == wanted, labels)
+
+    register("web2", "live", "metrics", status="critical")
+    finds("health_filter", "an instance fails", "web1")
+    register("db1", "test", "metrics")
+    finds("filter by tag", "a service gets the tag", "db1", "web1", "web2")
+    register("db1", "live", "metrics")
+    finds("filter by node", "the node's metadata changes")
+    manage(agent, "PUT", "catalog/deregister", {"Node": "db1"})
+    finds("filter by tag", "a service goes", "web1", "web2")
