@@ -70,6 +70,7 @@ STEPS = (
     Step("snapshots", short="python -m conformance.snapshots", lane=2),
     Step("containers", short="scripts/cluster --docker --check", lane=0),
     Step("ways_to_start", long="scripts/docker-modes", lane=0),
+    Step("py_consul_suite", long="python -m conformance.clients.py_consul_suite", lane=0),
     Step("blocks", short="scripts/docker-blocks", long="scripts/docker-blocks --times 10", lane=0),
     Step("container_chaos", short=f"{CHAOS} --short", long=f"{CHAOS} --minutes 20 --seed 7", lane=0),
     Step("browser", short="scripts/browser-test --install", lane=3),
@@ -107,8 +108,9 @@ COUNT = re.compile(r"(\d+) (passed|failed|errors?|skipped)\b")
 NO_DOWNLOAD = re.compile(
     r"Could not find a version|No matching distribution|Read timed out|(?:Failed|Unable) to fetch|Couldn't download"
     r"|Temporary failure (?:in name resolution|resolving)|npm (?:ERR!|error) (?:network|code E(?:[45]\d\d|[A-Z_]+))"
+    r"|Could not transfer artifact|go: download go[\d.]+.*:|: (?:reading|Get) .*/@v/"
 )
-"""What pip, apt, debootstrap and npm say when something outside of this machine did not answer."""
+"""What pip, apt, debootstrap, npm, Maven and Go say when something outside of this machine did not answer."""
 
 
 @dataclass
