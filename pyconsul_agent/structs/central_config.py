@@ -31,10 +31,16 @@ def request_for(service: NodeService) -> ServiceConfigRequest:
     )
 
 
-def merged_proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
-    """The proxy as it is to run."""
+def merged_proxy(
+    own: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False
+) -> ConnectProxyConfig:
+    """The proxy as it is to run. With `inherit_gateway`, upstreams without a gateway mode get the proxy's.
+
+    compat: in an agent's registrations of 1.10 they do not.
+    """
     proxy = _proxy(own, central)
-    return replace(proxy, upstreams=_upstreams(proxy, central.upstream_configs or {}))
+    gateway_mode = proxy.mesh_gateway.mode if inherit_gateway else ""
+    return replace(proxy, upstreams=_upstreams(proxy, central.upstream_configs or {}, gateway_mode))
 
 
 def _proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
@@ -55,7 +61,7 @@ def _proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectPr
 
 
 def _upstreams(
-    proxy: ConnectProxyConfig, central: Mapping[str, Mapping[str, Any] | None]
+    proxy: ConnectProxyConfig, central: Mapping[str, Mapping[str, Any] | None], gateway_mode: str
 ) -> tuple[Upstream, ...] | None:
     """A transparent proxy also gets the upstreams that only central configuration names."""
     rows = list(proxy.upstreams or ())
@@ -67,7 +73,7 @@ def _upstreams(
     for place, own in enumerate(rows):
         if _is_service(own):
             config = {key: _as_map(item) for key, item in (central.get(own.destination_name) or {}).items()}
-            gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or "")
+            gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or gateway_mode)
             rows[place] = replace(
                 own,
                 config=_overlaid(config, own.config or {}) or None,
