@@ -122,7 +122,7 @@ def _name(method: str) -> bytes:
 _known_name = lru_cache(maxsize=NAMES_MAX)(_name)
 
 
-class ValueScanner:
+class WholeValueCheck:
     """Tells whether short bytes are exactly one msgpack value, with one unpacker for all of them."""
 
     def __init__(self) -> None:

@@ -58,7 +58,7 @@ def test_an_echoed_header_is_the_encoded_one(seq):
 
 
 def test_only_exactly_one_value_is_whole_whatever_came_before():
-    scanner, data = netrpc.ValueScanner(), reply()
+    scanner, data = netrpc.WholeValueCheck(), reply()
     for other in (*(data[:size] for size in range(len(data))), data + b"\x01", b"\xc1"):
         assert not scanner.is_whole(other)
         assert scanner.is_whole(data)

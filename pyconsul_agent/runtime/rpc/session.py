@@ -24,7 +24,7 @@ class ServerSession:
     def __init__(self, connection: MuxConnection, clock: Clock, idle_streams_max: int) -> None:
         self.connection = connection
         self.in_flight = 0
-        self.scanner = netrpc.ValueScanner()
+        self.scanner = netrpc.WholeValueCheck()
         self._retired = False
         self._clock = clock
         self._loop = asyncio.get_running_loop()
