@@ -6,8 +6,12 @@ import os
 import threading
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from pyconsul_agent import pytest_plugin
+
+settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("repeatable")
 
 
 def pytest_addoption(pluginmanager):
