@@ -228,6 +228,29 @@ def test_t_joined_once():
     run_example(scenario, seed=57, **IMAGE)
 
 
+def test_t_silent_before_promotion():
+    """The only voter stays leader when a returning server freezes while it waits for its vote."""
+
+    async def scenario(run):
+        leader = run.cluster.leader
+        first, second = (node for node in run.cluster.servers if node is not leader)
+        await first.leave()
+        await second.leave()
+        await asyncio.sleep(15)
+        first.start()
+        await one_cluster(run, servers=[leader.name, first.name])
+        await asyncio.sleep(9)
+        first.process.pause()
+        await asyncio.sleep(8)
+        assert leader.is_leader
+        await run.put(leader.name, "key", "value")
+        first.process.resume()
+        second.start()
+        await one_cluster(run, 60)
+
+    run_example(scenario, seed=60, **IMAGE)
+
+
 def test_who_left_for_good_and_reaches_nobody_to_join_ends():
     """It looks for nobody by itself, so it must not stay alone in silence."""
 

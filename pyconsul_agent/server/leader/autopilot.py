@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
@@ -102,8 +103,7 @@ class Autopilot:
         next_search = self._running_since + REMOVAL_INTERVAL_S
         try:
             while True:
-                await self._judge()
-                await self._act(self._promote)
+                await self._act(partial(self._promote, await self._judge()))
                 now = self._clock.monotonic()
                 if now >= next_search or self._wake.is_set():
                     self._wake.clear()
@@ -113,7 +113,8 @@ class Autopilot:
         finally:
             self._standings = {}
 
-    async def _judge(self) -> None:
+    async def _judge(self) -> dict[str, ServerInfo]:
+        """Ask all servers and renew their standings. Returns those that answered, by id."""
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
         present = [server.id for server in configuration.servers or () if server.id in known]
@@ -121,6 +122,7 @@ class Autopilot:
         answers = await asyncio.gather(*(self._stats(known[server_id]) for server_id in present))
         fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
         self._standings = judge(configuration, known, fetched, leader, self._config(), self._now(), self._standings)
+        return {server_id: known[server_id] for server_id in fetched}
 
     def _now(self) -> Moment:
         return Moment(self._clock.monotonic(), self._clock.wall_ns())
@@ -145,9 +147,15 @@ class Autopilot:
         except ConsulError as error:
             self._log.warn("autopilot could not change the configuration", error=str(error))
 
-    async def _promote(self) -> None:
+    async def _promote(self, answered: Mapping[str, ServerInfo]) -> None:
+        """Give votes only to servers that answer right now: a vote counts at once, so a silent one can cost the quorum.
+
+        A standing is not enough. It outlasts a missing answer, and a round takes as long as its slowest server.
+        """
         now = self._clock.monotonic()
         for server_id in promotable(self._standings.values(), self._config(), now, self._running_since):
+            if server_id not in answered or await self._stats(answered[server_id]) is None:
+                continue
             server = self._standings[server_id]
             self._log.info("Promoting server", id=server_id, address=server.address, name=server.name)
             await self._membership.add_voter(server_id, server.address)
