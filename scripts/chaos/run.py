@@ -75,7 +75,7 @@ class Chaos:
         what = self._events[kind]()
         done = time.monotonic()
         self._say(f"{what}  (leader was {leader or 'nobody'})")
-        if self._can_elect():
+        if self._can_elect(leader):
             self._leader_returns(what, done, counts=not leader or leader in what)
         if self._chance.random() < 0.8:
             self._heal_all(what)
@@ -159,10 +159,10 @@ class Chaos:
 
     # --- leaders ----------------------------------------------------------------------------------------------------
 
-    def _ask_any(self, path: str) -> Any:
-        """The first answer of an agent that is up, None without one."""
+    def _ask_any(self, path: str, *, only: str = "") -> Any:
+        """The first answer of an agent that is up, None without one. `only` names the one to ask."""
         for node in self._at.nodes.values():
-            if node.state != "up":
+            if node.state != "up" or only not in ("", node.name):
                 continue
             try:
                 status, answer = ask(self._at.host(node), "GET", path, timeout_s=2)
@@ -177,14 +177,17 @@ class Chaos:
         address = str(self._ask_any("/v1/status/leader") or "").rpartition(":")[0]
         return next((node.name for node in self._at.servers if self._at.address(node) == address), "")
 
-    def _look_at_voters(self) -> None:
+    def _look_at_voters(self, last_leader: str = "") -> None:
+        """Ask the leader, or else the last one, which may have promoted a server since the last look."""
         found = self._ask_any("/v1/operator/raft/configuration")
+        if not found and last_leader:
+            found = self._ask_any("/v1/operator/raft/configuration?stale", only=last_leader)
         if found:
             self._voters = {server["ID"]: server["Node"] for server in found["Servers"] if server["Voter"]}
 
-    def _can_elect(self) -> bool:
+    def _can_elect(self, last_leader: str) -> bool:
         """Whether most of the last known voters are there. Who left is no voter any more, if the others had time."""
-        self._look_at_voters()
+        self._look_at_voters(last_leader)
         return 2 * self._voters_up() > len(self._voters)
 
     def _voters_up(self) -> int:
