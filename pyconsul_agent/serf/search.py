@@ -28,6 +28,8 @@ class Round:
     missing: tuple[KnownServer, ...]
     places: tuple[str, ...]
     pause_s: float
+    is_stranded: bool = False
+    """No leader and no other living server: a join met only the agent itself or members that have gone since."""
 
 
 class Search:
@@ -88,13 +90,23 @@ class Search:
             for member in members:
                 if member.tags.get("id") == self._own_id:
                     self._meet(member)
+        is_stranded = not is_settled and not any(self._is_living_peer(member) for member in members)
         if not missing or self._left or (is_settled and (now > self._ends or not self._is_server)):
+            if is_stranded:
+                return Round((), (), self._next_pause(), is_stranded)
             self._pause_s = PAUSE_MIN_S
             return Round((), (), PAUSE_MAX_S)
         taken = {endpoint_text(each.address, each.port) for each in members if each.status is MemberStatus.ALIVE}
         places = dict.fromkeys(server.address for server in self._servers.values() if server.address not in taken)
+        return Round(missing, tuple(places), self._next_pause(), is_stranded)
+
+    def _next_pause(self) -> float:
         pause_s, self._pause_s = self._pause_s, min(self._pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
-        return Round(missing, tuple(places), pause_s)
+        return pause_s
+
+    def _is_living_peer(self, member: Member) -> bool:
+        info = parse_server(member) if member.status is MemberStatus.ALIVE else None
+        return info is not None and info.id != self._own_id
 
     def _missing(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
         """Known servers that are not seen; one that left while we looked on is not missing."""

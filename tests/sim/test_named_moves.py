@@ -251,6 +251,24 @@ def test_t_silent_before_promotion():
     run_example(scenario, seed=60, **IMAGE)
 
 
+def test_t_joined_nobody_who_stays():
+    """A join that succeeded but led to no server is repeated."""
+
+    async def scenario(run):
+        passing = run.cluster.add("passing", "10.0.0.31")
+        node = run.cluster.add("client2", "10.0.0.32", retry_join=["consul"])
+        run.world.network.names["consul"] = [passing.ip]
+        passing.start()
+        node.start()
+        await run.cluster.until("it joins", lambda: node.running and "passing" in node.statuses(), 10)
+        await passing.leave()
+        del run.nodes["passing"]
+        run.world.network.names["consul"] = [ADDRESSES[0]]
+        await run.cluster.until("it finds the servers", lambda: node.statuses().get("server1") == "alive", 10)
+
+    run_example(scenario, seed=61)
+
+
 def test_who_left_for_good_and_reaches_nobody_to_join_ends():
     """It looks for nobody by itself, so it must not stay alone in silence."""
 
@@ -267,7 +285,7 @@ def test_who_left_for_good_and_reaches_nobody_to_join_ends():
     run_example(scenario, seed=59)
 
 
-@pytest.mark.parametrize("seed", [117, 139, 1010, 1014, 1020])
+@pytest.mark.parametrize("seed", [117, 139, 721, 1010, 1014, 1020])
 def test_containers_come_back_as_one_cluster(seed):
     """Whatever stops them, and at whatever addresses they return."""
     outcome = run_seed(seed, PROFILES["containers"])

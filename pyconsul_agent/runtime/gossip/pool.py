@@ -79,6 +79,7 @@ class GossipPool:
         self._owner: asyncio.Task[None] | None = None
         self._listener: Listener | None = None
         self._has_left = False
+        self._has_joined = False
 
     # --- life -----------------------------------------------------------------------------------------------------
 
@@ -206,7 +207,13 @@ class GossipPool:
         owner = self._driver.serf.name_taken_by
         if owner is not None and not await self._driver.answers(self._options.name, owner):
             self._driver.serf.name_is_free()
+        self._has_joined |= count > 0
         return count
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether a join has succeeded since the start, and no leave has begun."""
+        return self._has_joined and not self._has_left
 
     async def _look_up(self, address: str) -> list[tuple[str, Address]]:
         return await self._resolve(parse_join_address(address, self.local_address[1]))

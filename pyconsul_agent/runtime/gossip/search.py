@@ -150,7 +150,7 @@ class ServerSearch:
             self._news.clear()
             found = self._search.look(self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled())
             await self._save()
-            if found.missing:
+            if found.missing or (found.is_stranded and self._pool.is_joined):  # until a join, `retry_join` does it
                 await self._look(found.missing, found.places)
             with suppress(TimeoutError):
                 async with timeout(found.pause_s):
@@ -159,7 +159,7 @@ class ServerSearch:
     async def _look(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
         """One round."""
         works = [self._contact(place) for place in (*places, *self._options.joins)]
-        if self._options.on_network:
+        if self._options.on_network and missing:
             works += [self._contact_by_name(server.name) for server in missing]
             self._ask(missing)
         tasks = [asyncio.ensure_future(work) for work in works[:CONTACTS_MAX]]
