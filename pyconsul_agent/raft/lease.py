@@ -7,6 +7,8 @@ before t + read_lease_s. A TimeoutNow breaks that promise for the rest of its te
 
 from __future__ import annotations
 
+import math
+
 from pyconsul_agent.raft.quorum import quorum_value
 from pyconsul_agent.raft.state import Peer, State
 from pyconsul_agent.raft.types import Role
@@ -35,10 +37,19 @@ def unrivalled(s: State, now: float) -> bool:
     """Of a leader: whether nobody else can have been elected yet."""
     if s.lease_void or s.transfer is not None or s.stopped:
         return False
+    term, configuration, end = s.lease_end
+    if now >= end or term != s.term or configuration is not s.latest:
+        end = _end(s, now)
+        s.lease_end = s.term, s.latest, end
+    return now < end
+
+
+def _end(s: State, now: float) -> float:
+    """When the lease ends, by the heartbeats accepted so far. Later ones can only extend it."""
     if _alone(s):
-        return True
+        return math.inf
     since = quorum_value([now if server.id == s.me.id else s.peers[server.id].leased_at for server in s.voting()])
-    return now < since + min(s.config.read_lease_s, s.config.heartbeat_timeout_s)
+    return since + min(s.config.read_lease_s, s.config.heartbeat_timeout_s)
 
 
 def step(s: State) -> None:

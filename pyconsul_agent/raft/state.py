@@ -195,6 +195,8 @@ class State:
     after: list[Outgoing] = field(default_factory=list)
     answers: list[Answer] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
+    lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
+    """Term, configuration, and the end of the lease as last worked out for them."""
     _voting: tuple[Configuration, list[Server]] | None = None
 
     # -- views --------------------------------------------------------------------------------------------------
