@@ -9,6 +9,7 @@ import pytest
 
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.connection import Connection
+from pyconsul_agent.runtime.rpc.shared_reads import BATCH_CALLS_MAX
 from pyconsul_agent.server import plain_reads
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.wire import dns, msgpack
@@ -245,5 +246,22 @@ def test_equal_reads_of_one_turn_share_a_call(counts):
         answers = await asyncio.gather(*(line.get("/v1/kv/a?raw") for line in lines))
         assert {answer.body for answer in answers} == {b"1"}
         assert +counts == {"calls": 1}
+
+    example(scenario)
+
+
+def test_more_different_reads_than_a_batch_holds_get_each_its_own_answer(counts):
+    async def scenario(site):
+        numbers = range(2 * BATCH_CALLS_MAX + 3)
+        for number in numbers:
+            await site.api.ok(f"PUT /v1/kv/many/{number}", b"%d" % number)
+        lines = [await site.line(site.follower) for _ in numbers]
+        await lines[0].warm("/v1/kv/a?raw")
+        for _ in range(2):  # the server answers the first call of a stream in a task
+            site.follower.process.stall(0.05)
+            counts.clear()
+            answers = await asyncio.gather(*(lines[number].get(f"/v1/kv/many/{number}?raw") for number in numbers))
+            assert [int(answer.body) for answer in answers] == list(numbers)
+        assert +counts == {"calls": len(numbers)}
 
     example(scenario)

@@ -202,13 +202,13 @@ class MuxConnection:
         if not self._dispatching and not self._sent_in_turn and self.session.has_output:
             self._sent_in_turn = True
             asyncio.get_running_loop().call_soon(self._turn_over)
-            self._flush()
+            self.flush()
 
     def _turn_over(self) -> None:
         self._sent_in_turn = False
-        self._flush()
+        self.flush()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         """Write as far as the connection takes it; `run` does the rest."""
         session, transport = self.session, self._writer.transport
         while session.has_output:

@@ -1,4 +1,4 @@
-"""Forwards plain reads (`agent.plain_reads`): those of one turn of the loop in one write, equal ones as one call."""
+"""Forwards plain reads (`agent.plain_reads`): those of one turn of the loop in few writes, equal ones as one call."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.wire.plain_reads import Answered
+
+BATCH_CALLS_MAX = 16
+"""So many different calls leave before the turn is over: the server works on them while more requests are read here."""
 
 
 class SharedReads:
@@ -35,12 +38,16 @@ class SharedReads:
 
     def forward(self, name: str, body: bytes, answered: Answered) -> None:
         """See `agent.plain_reads.Reads`."""
+        if len(self._unsent) >= BATCH_CALLS_MAX and (name, body) not in self._unsent:
+            self._send()
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._send)
         self._unsent.setdefault((name, body), []).append(answered)
 
     def _send(self) -> None:
         calls, self._unsent = self._unsent, {}  # who asks from now on gets a later call
+        if not calls:
+            return
         server, now = self._server(), asyncio.get_running_loop().time()
         session = None if server is None else self._pool.open_session(server)
         if server is None or session is None:
@@ -50,7 +57,7 @@ class SharedReads:
         for (name, body), askers in calls.items():
             if not self._pool.begin(session, name, body, partial(self._answered, server, now, askers)):
                 self._tell(askers, None)
-        session.connection.wake()
+        session.connection.flush()
 
     def _answered(self, server: ServerAddress, began: float, askers: list[Answered], outcome: bytes | RPCError) -> None:
         if isinstance(outcome, RPCError) and self._retries(server, outcome, asyncio.get_running_loop().time() - began):
