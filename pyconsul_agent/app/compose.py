@@ -28,7 +28,7 @@ from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.machine import host_document
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.reload import Reloader, Reread
-from pyconsul_agent.app.routes import plain_handlers, routes
+from pyconsul_agent.app.routes import plain_handlers, routes, write_path
 from pyconsul_agent.app.settings import (
     dns_config,
     grpc_tls_settings,
@@ -158,7 +158,8 @@ class Agent:
         gate = Gate(node.tokens, tokens, refusals) if options.acl.enabled else None
         self._outside = parts.make_outside(options, env, gate)
         self._pipeline = parts.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
-        self._http = parts.make_http(options, env, self._pipeline, plain_handlers(options, self._cache, tokens), log)
+        reads, writes = plain_handlers(options, self._cache, tokens), write_path(options, node, tokens)
+        self._http = parts.make_http(options, env, self._pipeline, reads, writes, log)
         self._dns = parts.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
         self._ipc = parts.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
         tokens.watch(self._tokens_changed)

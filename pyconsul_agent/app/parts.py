@@ -49,6 +49,7 @@ from pyconsul_agent.interfaces.http.connect_ca import LeafSource
 from pyconsul_agent.interfaces.http.outside import Outside
 from pyconsul_agent.interfaces.http.profiles import Profiles
 from pyconsul_agent.interfaces.http.server.gate import Gate
+from pyconsul_agent.interfaces.http.server.key_writes import WritePath
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.routes import Handler, Route, RouteTable
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
@@ -293,7 +294,9 @@ def make_outside(options: Options, env: Env, gate: Gate | None) -> Outside:
     return Outside(make_ui(options, env), Profiles() if options.enable_debug or gate is not None else None, gate)
 
 
-def make_http(options: Options, env: Env, pipeline: Pipeline, plain: dict[str, Handler], log: Log) -> HTTPServer:
+def make_http(
+    options: Options, env: Env, pipeline: Pipeline, plain: dict[str, Handler], write_path: WritePath | None, log: Log
+) -> HTTPServer:
     """The HTTP interface."""
     return HTTPServer(
         env.user_net,
@@ -305,6 +308,7 @@ def make_http(options: Options, env: Env, pipeline: Pipeline, plain: dict[str, H
         handshake_timeout_s=options.limits.https_handshake_timeout,
         timeouts=http_timeouts(options),
         plain_handlers=plain,
+        write_path=write_path,
     )
 
 

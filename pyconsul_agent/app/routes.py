@@ -33,6 +33,7 @@ from pyconsul_agent.interfaces.http.operator import USAGE, Operator
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import Peering
 from pyconsul_agent.interfaces.http.query import PreparedQueries
+from pyconsul_agent.interfaces.http.server.key_writes import WritePath
 from pyconsul_agent.interfaces.http.server.routes import Family, Handler, Route
 from pyconsul_agent.interfaces.http.session import Sessions
 from pyconsul_agent.interfaces.http.snapshot import Snapshot
@@ -96,6 +97,14 @@ def plain_handlers(options: Options, cache: Cache, tokens: OwnTokens) -> dict[st
     defaults = http_defaults(options, tokens)
     families = (KV(SUSPENDING, defaults), Catalog(SUSPENDING, defaults, cache), Health(SUSPENDING, defaults, cache))
     return {route.pattern: dict(route.methods)["GET"] for each in families for route in each.routes() if route.state}
+
+
+def write_path(options: Options, delegate: ServerNode | ClientNode, tokens: OwnTokens) -> WritePath | None:
+    """That of plain writes (`agent.plain_writes`); a client agent has none."""
+    if isinstance(delegate, ClientNode):
+        return None
+    defaults = http_defaults(options, tokens)
+    return WritePath(delegate.writes, lambda caller: KV(caller, defaults).put)
 
 
 def _acls(

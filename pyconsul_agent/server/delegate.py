@@ -14,6 +14,7 @@ from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.measures import Gauge, ServerMeasures
 from pyconsul_agent.server.metered import MeteredDispatch
 from pyconsul_agent.server.plain_reads import ServerReads
+from pyconsul_agent.server.plain_writes import ServerWrites
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
@@ -46,6 +47,7 @@ class ServerDelegate:
     ) -> None:
         self.tokens = tokens
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
+        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens)
         self._config = core.config
         self._store = core.store
         self._raft = core.raft

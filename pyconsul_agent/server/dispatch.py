@@ -144,6 +144,10 @@ class Dispatcher:
         """Whether default reads are for another server."""
         return not self._leadership.is_leader and not self._is_leaving()
 
+    def takes_writes(self) -> bool:
+        """Whether a write for this datacenter would be proposed here."""
+        return self._leadership.is_leader and not self._is_leaving()
+
     def read_now(self, name: str, request: Any) -> Any:
         """The reply or the RPCError of a plain read, while `answers_reads`; None if it would wait or be retried."""
         endpoint = self._endpoints[name]

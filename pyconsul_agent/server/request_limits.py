@@ -47,6 +47,7 @@ class RequestLimiter:
         self._mode = rates.mode
         self.active = rates.mode != "disabled"
         self.limits_reads = self.active and rates.read >= 0
+        self.limits_writes = self.active and rates.write >= 0
         for bucket, rate in ((self._reads, rates.read), (self._writes, rates.write)):
             burst = int(min(max(rate * BURST_S, 1), BURST_MAX)) if rate > 0 else 0
             bucket.limit(rate, burst, self._now())

@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
@@ -54,6 +55,11 @@ def index_of(outcome: Outcome) -> int:
     return answer.index
 
 
+def _settle(future: asyncio.Future[Outcome], answer: Answer, result: object) -> None:
+    if not future.done():
+        future.set_result((answer, result))
+
+
 @dataclass(slots=True)
 class _Batch:
     committed: tuple[LogEntry, ...]
@@ -80,17 +86,23 @@ class Applier:
         self._queue: deque[_Batch] = deque()
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
-        self._tickets: dict[int, asyncio.Future[Outcome]] = {}
+        self._tickets: dict[int, Callable[[Answer, object], None]] = {}
         self._proposals: set[int] = set()
         self._results: dict[int, object] = {}
         self._failure: Exception | None = None
 
     def expect(self, ticket: int, *, proposal: bool = False) -> asyncio.Future[Outcome]:
         """A future that ends with the ticket's Answer and, for a proposal, what the state machine said."""
-        future = self._tickets[ticket] = self._loop.create_future()
+        future: asyncio.Future[Outcome] = self._loop.create_future()
+        self._tickets[ticket] = partial(_settle, future)
         if proposal:
             self._proposals.add(ticket)
         return future
+
+    def on_end(self, ticket: int, ended: Callable[[Answer, object], None]) -> None:
+        """As `expect` for a proposal, by a call in place of a future."""
+        self._tickets[ticket] = ended
+        self._proposals.add(ticket)
 
     def put(self, committed: tuple[LogEntry, ...], answers: tuple[Answer, ...]) -> None:
         """Queue: apply `committed`, then end the tickets."""
@@ -166,9 +178,9 @@ class Applier:
             result = self._results.pop(answer.index, None)
             if not self._proposals:
                 self._results.clear()
-        future = self._tickets.pop(answer.ticket, None)
-        if future is not None and not future.done():
-            future.set_result((answer, result))
+        ended = self._tickets.pop(answer.ticket, None)
+        if ended is not None:
+            ended(answer, result)
 
     def jump(self, index: int, term: int) -> None:
         """A snapshot has replaced the state machine's content."""
@@ -181,8 +193,7 @@ class Applier:
         self._failure = error
         self._progress.set()
         tickets, self._tickets = self._tickets, {}
-        for ticket, future in tickets.items():
-            if not future.done():
-                future.set_result((Answer(ticket, error=error), None))
+        for ticket, ended in tickets.items():
+            ended(Answer(ticket, error=error), None)
         self._proposals.clear()
         self._results.clear()

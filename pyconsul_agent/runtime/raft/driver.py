@@ -15,6 +15,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from pyconsul_agent.env.base import Clock, Worker
@@ -22,7 +23,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RaftError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import Change, Event, Outgoing, Ready, Refusal, Reply, Role
+from pyconsul_agent.raft.types import Answer, Change, Event, Outgoing, Ready, Refusal, Reply, Role
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_of
 from pyconsul_agent.runtime.raft.disk import Persister
@@ -330,6 +331,29 @@ class RaftNode:
             self._admission.release(count, size)
         self._meter.commit_time.add((clock.monotonic() - began) * 1000)
         return result
+
+    def propose(self, data: bytes, ended: Callable[[object, float], None]) -> bool:
+        """As `apply`, for a command of one entry that begins with its kind. False: no room, nothing was done.
+
+        `ended` is told later what `apply` would return or raise, and the seconds it took. It must not raise.
+        """
+        clock, size = self._clock, len(data)
+        if not self.running or not self._admission.take(1, size):
+            return False
+        self._meter.applied.add(1)
+        ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), None, appended_at(clock))
+        self._applier.on_end(ticket, partial(self._proposal_ended, ended, size, clock.monotonic()))
+        self._kicked.set()
+        return True
+
+    def _proposal_ended(
+        self, ended: Callable[[object, float], None], size: int, began: float, answer: Answer, result: object
+    ) -> None:
+        self._admission.release(1, size)
+        seconds = self._clock.monotonic() - began
+        if answer.error is None:
+            self._meter.commit_time.add(seconds * 1000)
+        ended(answer.error or result, seconds)
 
     async def barrier(self) -> None:
         """Return when everything committed before has been applied here. Raises RaftError."""

@@ -18,6 +18,8 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET, KVS_LIST, KVS_LIST_KEYS
 from pyconsul_agent.structs.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest
 
+APPLY_FAILED = "raft apply failed: "
+
 
 def check_entry(verb: str, entry: DirEntry) -> None:
     """Raises RPCError for an operation that must not reach the log."""
@@ -69,7 +71,7 @@ class KeyValues:
         check_entry(request.op, request.dir_ent)
         if request.op == "lock" and await self._refuses(request.dir_ent):
             return False  # without an entry of its own in the log
-        return await propose(self._proposer, CommandType.KVS, request, prefix="raft apply failed: ") is True
+        return await propose(self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED) is True
 
     async def _refuses(self, entry: DirEntry) -> bool:
         """Whether the lock cannot be had now. True is final; the proposal follows a False at once, if the log has room.

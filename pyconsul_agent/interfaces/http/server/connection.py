@@ -6,7 +6,7 @@ on to the next:
 1. The read of one key is answered from its row, or forwarded (`key_reads`).
 2. A request whose bytes are cached gets its cached answer, if that is still current (`_answer_cached`).
 3. A GET that this server can answer from its state without waiting is answered at once (`_answer_at_once`).
-4. Another plain read is forwarded (`forwarded`).
+4. Another plain read is forwarded (`forwarded`); the plain write of a key is proposed (`key_writes`).
 5. Everything else goes into a queue that one task empties (`_answer_all`).
 
 The rules:
@@ -34,6 +34,7 @@ from pyconsul_agent.interfaces.http.server.body import BodyStream, cut_off
 from pyconsul_agent.interfaces.http.server.forwarded import ForwardedReads
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, taken_whole
 from pyconsul_agent.interfaces.http.server.key_reads import BEGINNING, KeyReads
+from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites
 from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
@@ -61,6 +62,7 @@ class Shared(Protocol):
     cache: RequestCache
     keys: KeyReads | None
     forwarded: ForwardedReads | None
+    writes: KeyWrites | None
     deadlines: Deadlines
     head_bytes_max: int
     timeouts: Timeouts
@@ -111,7 +113,7 @@ class Connection(TimedProtocol):
         self._waiting: list[Head | Response] = []
         self._task: asyncio.Task[None] | None = None
         self._busy = False
-        """Whether the task runs, or a forwarded read is under way."""
+        """Whether the task runs, or a forwarded read or a plain write is under way."""
         self._refused = False
         self._dropped = 0
         self._closing = False
@@ -179,6 +181,10 @@ class Connection(TimedProtocol):
             return
         if reader is None:
             server = self._server
+            writes = server.writes if alone and self._writable and server.recorder is None else None
+            if writes is not None and writes.take(data, self._forwarded):
+                self._busy, self._deadline = True, NEVER
+                return
             if alone and (parsed := server.cache.parse(data)) is not None and self._accept(data, *parsed):
                 return
             reader = RequestReader(self, server.pipeline, server.log, self._client, server.head_bytes_max)
@@ -374,7 +380,7 @@ class Connection(TimedProtocol):
         return self._busy
 
     def _forwarded(self, answer: bytes | Head) -> None:
-        """A forwarded read has ended: a `forwarded.Done`."""
+        """A forwarded read or a plain write has ended: a `forwarded.Done`."""
         self._busy = False
         if self._closing or self._transport is None or self._transport.is_closing():
             return

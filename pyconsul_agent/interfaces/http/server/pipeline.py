@@ -177,6 +177,11 @@ class Pipeline:
         if self._observe is not None:
             self._observe(pattern, "GET", status, self.now() - began)
 
+    def measure_write(self, pattern: str, status: int, seconds: float) -> None:
+        """A PUT was answered without `answer`."""
+        if self._observe is not None:
+            self._observe(pattern, "PUT", status, seconds)
+
     def locate(self, raw_target: str, method: str) -> Target | Response:
         """Decode, clean and route a raw target before its body is read; a Response ends the matter."""
         if raw_target == "*" and method == "OPTIONS":

@@ -20,6 +20,7 @@ from pyconsul_agent.interfaces.http.server.forwarded import ForwardedReads
 from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
 from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
+from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePath
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
@@ -48,6 +49,7 @@ class HTTPServer:
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
         plain_handlers: Mapping[str, Handler] | None = None,
+        write_path: WritePath | None = None,
     ) -> None:
         """`head_bytes_max` 0 is HEAD_BYTES_MAX. `plain_handlers` are for `ForwardedReads`."""
         self.pipeline = pipeline
@@ -69,6 +71,7 @@ class HTTPServer:
         self._date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max)
         self.deadlines = Deadlines()
+        self.writes = None if write_path is None else KeyWrites(write_path, pipeline, self.cache, self.date)
         self.forwarded: ForwardedReads | None = None
         self.keys: KeyReads | None = None
         if pipeline.reads is not None and plain_handlers:

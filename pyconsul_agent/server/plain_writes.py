@@ -1,0 +1,58 @@
+"""Plain writes at a server. Implements `agent.plain_writes.Writes`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
+from pyconsul_agent.server.request_limits import RequestLimiter
+from pyconsul_agent.structs.methods import KVS_APPLY
+
+Ended = Callable[[Exception | None, float], None]
+
+
+class ServerWrites:
+    """Proposes as `KVS.Apply` does, and counts as `server.metered` does."""
+
+    def __init__(self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver) -> None:
+        self.datacenter = core.config.datacenter
+        self._raft = core.raft
+        self._log = core.log.named("rpc")
+        self._meter = core.meters.rpc
+        self._samples = core.meters.rpc.method(KVS_APPLY.metric)
+        self._dispatcher = dispatcher
+        self._limiter = limiter
+        self._tokens = tokens
+        self._has_acls = core.config.acl is not None
+
+    def is_open(self) -> bool:
+        return not self._limiter.limits_writes and self._dispatcher.takes_writes()
+
+    def propose(self, key: bytes, secret: str, command: bytes, ended: Ended) -> bool:
+        if self._has_acls and not self._may_write(key, secret):
+            return False
+        return self._raft.propose(command, partial(self._ended, ended))
+
+    def _may_write(self, key: bytes, secret: str) -> bool:
+        try:
+            who = self._tokens.at_once(secret)
+        except RPCError:
+            return False  # the general path refuses, and counts that
+        return who is not None and who.authorizer.key_write(key)
+
+    def _ended(self, ended: Ended, outcome: object, seconds: float) -> None:
+        """`outcome` is None for a key that was set."""
+        failed = outcome is not None
+        self._samples.add(seconds * 1000)
+        self._meter.own_call(failed=failed)
+        if failed:
+            self._meter.answered(seconds, read=False, consistent=False, failed=True)
+        try:
+            ended(RPCError(f"{APPLY_FAILED}{outcome}") if failed else None, seconds)
+        except Exception as error:  # this runs in raft's task, which one client's connection must not end
+            self._log.error("Write not answered", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}")
