@@ -14,13 +14,14 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.fsm.chunking import Assembler, decode_chunk_info
-from pyconsul_agent.state import losses
+from pyconsul_agent.state import kv, losses
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.wire.msgpack import encode, pack, unpack
+from pyconsul_agent.wire.plain_writes import split_set
 
 DIGEST_BYTES = 16
 _LOG_VERIFIER = bytes([CommandType.LOG_VERIFIER])
@@ -96,6 +97,12 @@ class StateMachine:
 
     def _command(self, index: int, data: bytes) -> object:
         kind = data[0]
+        if (plain := split_set(data)) is not None:
+            began = self._now()
+            kv.set_value(self.store, index, *plain)
+            if self._measure is not None:
+                self._measure(kind, "set", "", self._now() - began)
+            return None
         handler = commands.find(kind)
         if handler is None:
             if kind not in self._warned:

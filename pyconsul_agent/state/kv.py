@@ -65,7 +65,7 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True) -> DirEntry:
     session = entry.session
     if keep_session:
         session = existing.session if existing else ""
-    row = DirEntry(  # not `replace`: this is the most frequent write
+    row = DirEntry(  # not `replace`, which takes three times as long
         lock_index=entry.lock_index,
         key=entry.key,
         flags=entry.flags,
@@ -79,6 +79,17 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True) -> DirEntry:
     txn.put(txn.tables.kvs, row.key, row)
     txn.set_index(KVS)
     return row
+
+
+def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None:
+    """As a transaction of one `put` of an entry with nothing but key and value: the most frequent command."""
+    old = store.tables.kvs.rows.get(key)
+    if old is None:
+        store.commit_key(DirEntry(key=key, value=value, create_index=index, modify_index=index))
+    elif (old.value or b"") != (value or b"") or old.flags or old.lock_index:
+        store.commit_key(
+            DirEntry(key=key, value=value, session=old.session, create_index=old.create_index, modify_index=index)
+        )
 
 
 def _same(one: DirEntry, other: DirEntry) -> bool:

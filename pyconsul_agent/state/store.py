@@ -340,6 +340,14 @@ class Store:
         self._open = True
         return Txn(self, index, now)
 
+    def commit_key(self, row: DirEntry) -> None:
+        """What a transaction does that puts this row and sets its table's index. It cannot fail, so it has no undo."""
+        assert not self._open, "a transaction is open"
+        self.tables.kvs.put(row.key, row)
+        self.tables.index.put(b"kvs", row.modify_index)
+        self._versions[KV] += 1
+        self.watchers.notify(Changes(row.modify_index, {("kvs", row.key), (INDEX_TABLE, b"kvs")}))
+
     def index(self, *names: str) -> int:
         """The highest number of the named entries of the index table, 0 if none exists."""
         return max(
