@@ -263,6 +263,20 @@ class Raft:
             committed=committed,
         )
 
+    def ready_to_apply(self, now: float) -> Ready | None:
+        """Of a leader with entries both to store and to hand out: the next Ready, less all that is to be stored.
+
+        That stays for `ready`, as if the disk were still busy. A driver need not ask for this.
+        """
+        s = self._s
+        if s.role is not Role.LEADER or s.storing or s.installing or s.reverting:
+            return None
+        if not s.handed < s.log.stable < s.log.last:
+            return None
+        self._lead(now)
+        committed = self._committed()
+        return self._emit(before_sync=tuple(s.before), committed=committed) if committed else None
+
     def advance(self, done: Done, now: float) -> None:
         """The Ready with `must_sync` has been stored. Call it once for each of those and never for others."""
         s = self._s

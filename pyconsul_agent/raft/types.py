@@ -17,6 +17,7 @@ The core (`raft.core.Raft`) is a state machine without clock, disk or network:
     raft.begin_restore(now) / restored(meta, now)   a user's snapshot replaces the state machine
                                                     (raft.snapshotting tells how that survives crashes)
     ready = raft.ready(now)                    what to do now (None: nothing)
+    ready = raft.ready_to_apply(now)           optional, before `ready`: what is committed, with nothing to store
     raft.advance(done, now)                    what has been done
 
 The driver performs a Ready in this order: `before_sync` leaves at once; `hard_state`, `truncate_from`, `entries`,

@@ -57,6 +57,34 @@ def test_proposals_of_one_turn_share_transactions():
     simulate(scenario, count=1)
 
 
+def test_writers_that_began_apart_come_to_share_transactions_and_hear_only_of_stored_entries():
+    async def scenario(cluster):
+        leader = await cluster.boot()
+        await asyncio.sleep(1)  # the entry of its election is stored
+        before, stored = leader.disk.commits, []
+
+        def write(node, name, left):
+            data = b"\x07%b%d" % (name, left)
+
+            def ended(result, seconds):
+                stored.append(any(entry.data == data for entry in leader.disk.log.values()))
+                if left:
+                    asyncio.get_running_loop().call_soon(write, node, name, left - 1)
+
+            assert node.propose(data, ended)
+
+        async def two(node):
+            write(node, b"a", 19)
+            await asyncio.sleep(1e-6)  # the disk is at work
+            write(node, b"b", 19)
+
+        await leader.do(two)
+        await until(lambda: len(stored) == 40)
+        assert all(stored) and leader.disk.commits - before == 21
+
+    simulate(scenario, count=1)
+
+
 def test_leader_killed_is_replaced_and_comes_back_with_everything():
     async def scenario(cluster):
         old = await cluster.boot()

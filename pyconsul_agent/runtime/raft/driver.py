@@ -474,6 +474,18 @@ class RaftNode:
                 self._raft.tick(now)
                 if now >= self._contact_due:
                     self._measure_contact(now)
+            if self.running and self._applier.room() and (ready := self._raft.ready_to_apply(now)) is not None:
+                await self._apply_first(ready)
+
+    async def _apply_first(self, ready: Ready) -> None:
+        """Answer writers before the entries of others are stored, so that their next writes share that transaction.
+
+        Else they stay two groups, with a sync each. No timer is waited for, and peers are sent the entries at once.
+        """
+        self._perform(ready)
+        self._observe()
+        await asyncio.sleep(0)  # the applier answers
+        await asyncio.sleep(0)  # the loop reads what has come meanwhile
 
     def _measure_contact(self, now: float) -> None:
         """As often as a leader's lease asks for it."""
