@@ -221,12 +221,14 @@ class _Worker:
 
     def _value(self) -> str:
         self._count += 1
-        return f"{self._number}.{self._count}"
+        return f"{self._number}.{self._count:03}"  # of one length, which the fast path has to learn
 
     def _operation(self, node: Node, f: str, key: str = "", value: str = "") -> Operation:
         return Operation(number=0, worker=self._number, node=node.name, f=f, key=key, value=value)
 
     async def _put(self, node: Node) -> None:
+        if self._count % 2:  # the fast path of writes is only at who believes that it leads
+            node = self._random.choice([each for each in self._load.nodes if each.is_leader] or [node])
         await self._load.put(self._number, node, self._key(), self._value())
 
     async def _get(self, node: Node) -> None:
