@@ -27,6 +27,7 @@ SUITES = {
         "test_server_lock_delay",
     ),
     "reads": ("../sim/test_plain_reads_history",),
+    "writes": ("test_plain_write_commands", "../sim/test_plain_writes"),
     "storage": ("test_runtime_raft_storage",),
     "mark": ("test_runtime_raft_mark",),
     "gossip": (
@@ -138,9 +139,13 @@ MUTANTS = (
     Mutant("shared_call_left_too_early", "runtime/rpc/shared_reads.py", "        if not self._unsent:\n", "        for session in self._pool._sessions.values():\n            for call in session._deadlines:\n                return call.done.args[2].append(answered)\n        if not self._unsent:\n", "reads"),
     Mutant("row_answered_after_the_lease", "server/dispatch.py", "is_leader and self._consistency.holds and", "is_leader and", "reads"),
     Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_read", "is_read=True", "server"),
+    Mutant("lost_write_acknowledged", "runtime/raft/driver.py", "ended(answer.error or result,", "ended(result,", "writes"),
+    Mutant("plain_write_with_the_right_to_read", "server/plain_writes.py", "key_write(key)", "key_read(key)", "writes"),
+    Mutant("plain_write_frees_a_lock", "state/kv.py", "session=old.session, ", "", "writes"),
     # --- the driver and the disk --------------------------------------------------------------------------------
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),
     Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_for(error)\n", "        except Exception as error:\n            if self._unstored:\n                return await self._store_all()\n            self.stop_for(error)\n", "driver"),
+    Mutant("writers_stay_two_groups", "raft/core.py", "if not s.handed < s.log.stable < s.log.last:", "if True:", "driver"),
     Mutant("log_without_fsync", "runtime/raft/log_file.py", "synchronous = FULL", "synchronous = OFF", "driver"),
     Mutant("cancelled_commit_left_running", "runtime/raft/storage.py", "await self._blocking(lambda: None)", "pass", "storage"),
     Mutant("commit_after_a_failed_one", "runtime/raft/storage.py", "                self._failure = str(error)\n", "", "driver"),
