@@ -16,7 +16,7 @@ KEYS = 10_000
 VALUE_BYTES = 64
 SCRIPT = f"""
 local body = string.rep("v", {VALUE_BYTES - 6})
-local count = 0
+local count = os.time() * 7919 % 1000000 -- other values than in the last round: an equal one changes no row
 function request()
   count = count + 1
   return wrk.format("PUT", "/v1/kv/bench/" .. (count % {KEYS}), nil, body .. string.format("%06d", count % 1000000))
