@@ -152,7 +152,7 @@ class Simulation:
         """Perform all that is ready."""
         raft = node.raft
         assert raft is not None
-        while (ready := raft.ready(self.now)) is not None:
+        while (ready := raft.ready_to_apply(self.now) or raft.ready(self.now)) is not None:
             require(node.storing is None or not (ready.must_sync or ready.after_sync), "second Ready while storing")
             for effect in ready.before_sync:
                 self.leave(node, effect)
