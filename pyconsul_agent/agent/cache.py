@@ -189,7 +189,7 @@ class Cache:
         wait_s = min(seconds(request.max_query_time) or WAIT_DEFAULT_S, WAIT_MAX_S)
         deadline = asyncio.get_running_loop().time() + wait_s
         while True:
-            done = slot.done
+            done, index = slot.done, slot.entry.index
             try:
                 # Only what is there may be given when the time is over; the first fetch has the call's own time-out.
                 async with timeout_at(deadline if slot.entry.valid else None):
@@ -197,7 +197,8 @@ class Cache:
             except TimeoutError:
                 return Cached(slot.entry.value, hit=False)  # type: ignore[arg-type]
             entry, now = slot.entry, self._clock.monotonic()
-            if entry.answers(request, now, first=False):
+            # A restore can lower the index. It ends blocking queries at servers, and so it does here.
+            if entry.answers(request, now, first=False) or entry.index < index:
                 return Cached(entry.value, hit=False)  # type: ignore[arg-type]
             if entry.error is not None:
                 if entry.excuses(request, now):

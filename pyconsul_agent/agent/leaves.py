@@ -31,6 +31,8 @@ SPREAD_S = 30.0
 RETRY_S = 1.0
 RATE_ATTEMPTS_MAX = 10
 WAIT_MIN_S = 0.001
+ROOTS_WAIT_S = 30.0
+"""A restore between two waits for the roots is noticed after it."""
 
 
 @dataclass(slots=True)
@@ -39,6 +41,7 @@ class _Entry:
 
     leaf: IssuedCert | None = None
     signed_by: str = ""
+    root_id: str = ""
     roots_index: int = 0
     renew_at: float = 0.0
     fetched_at: float = 0.0
@@ -75,7 +78,7 @@ class Leaves:
                 # As in Consul, only a blocking query that did not have to wait counts as a hit.
                 hit = leaf is known and asked.min_query_index not in (0, leaf.modify_index)
                 return Cached(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
-            wait_s = max(WAIT_MIN_S, min(left_s, entry.renew_at - self._now()))
+            wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             await self._wait(replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s)))
 
     def _entry(self, key: tuple[str, str, str]) -> _Entry:
@@ -100,12 +103,14 @@ class Leaves:
             raise RPCError(NOT_INITIALIZED)
         if entry.roots_index != roots.index and entry.signed_by != active.signing_key_id:
             entry.outdated = True
-            entry.renew_at = min(entry.renew_at, self._now() + self._draw.uniform(0, SPREAD_S))
+            is_trusted = any(root.id == entry.root_id for root in roots.roots or ())  # else every peer refuses it
+            spread_s = SPREAD_S if is_trusted else RETRY_S
+            entry.renew_at = min(entry.renew_at, self._now() + self._draw.uniform(0, spread_s))
         entry.roots_index = roots.index
         old = entry.leaf
         if old is not None and self._now() < entry.renew_at and (asked.min_query_index or not entry.outdated):
             return old
-        entry.outdated = False
+        entry.outdated, entry.root_id = False, active.id
         try:
             return await self._renew(entry, Identity(roots.trust_domain, asked.datacenter, service), asked.token)
         except ConsulError as error:

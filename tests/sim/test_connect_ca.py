@@ -114,6 +114,25 @@ def test_another_kind_of_key_rotates_the_root_and_new_leaves_are_valid_under_bot
     simulate(scenario)
 
 
+def test_a_restore_that_takes_a_root_away_replaces_roots_and_leaves_within_seconds():
+    async def scenario(site):
+        server = await site.server(connect=ON)
+        client = await site.client(server)
+        saved, archive = await active(server), (await server.ask("GET /v1/snapshot")).body
+        await server.ok(CONFIGURE, builtin(PrivateKeyBits=384))
+        lines = [f"{LEAF}{n}?index={(await client.ok(f'{LEAF}{n}'))['ModifyIndex']}" for n in range(4)]
+        lines.append(f"GET /v1/agent/connect/ca/roots?index={server.node.raft.applied_index}")
+        waiting = asyncio.gather(*map(client.ok, lines))
+        await asyncio.sleep(1)
+        await server.ok("PUT /v1/snapshot", archive)
+        *leaves, roots = await asyncio.wait_for(waiting, 3)
+        assert [issuing.load_certificate(root["RootCert"]) for root in roots["Roots"]] == [saved]
+        for leaf in leaves:
+            chain(leaf)[0].verify_directly_issued_by(saved)
+
+    simulate(scenario)
+
+
 def test_an_old_root_goes_after_two_lives_of_a_leaf():
     async def scenario(site):
         api = await site.server(connect=ON, **QUIET)

@@ -186,6 +186,13 @@ async def test_the_value_ages_while_its_refresh_fails_and_the_refresh_backs_off(
 
 
 @scenario()
+async def test_a_blocking_read_ends_when_a_restore_lowers_the_index(cache, servers):
+    await nodes(cache)
+    asyncio.get_running_loop().call_later(2.0, servers.write, 3)
+    assert await asyncio.wait_for(nodes(cache, min_query_index=5), 3) == ("n3", MISS)
+
+
+@scenario()
 async def test_a_blocking_read_is_told_the_error_of_the_refresh_at_once(cache, servers):
     await nodes(cache)
     servers.error = RPCError("No cluster leader")
