@@ -13,18 +13,16 @@ from pyconsul_agent.api.connect.routes import LocalService
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.consul import Consul
 from pyconsul_agent.api.registration import Registration
-from pyconsul_agent.api.transport import LOG, APIError, Caller
-from pyconsul_agent.api.watching import is_passing
+from pyconsul_agent.api.transport import LOG, Caller
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.proxy.config import EVERY_ADDRESS, ProxyConfig
-from pyconsul_agent.proxy.running import RETRY_S, Proxy, registered_config
+from pyconsul_agent.proxy.running import Proxy, registered_config
 
 DRAIN_S = 5.0
 TTL_S = 30.0
-START_ATTEMPTS_MAX = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,15 +65,7 @@ async def _main(connection: Connection, options: Options, log: Log) -> None:
 
 async def _serve(proxy: Proxy, caller: Caller, options: Options, log: Log) -> None:
     config = options.config or (await registered_config(caller, options.proxy_id, options.datacenter))[0]
-    for left in reversed(range(START_ATTEMPTS_MAX)):
-        try:
-            await proxy.apply(config)
-            break
-        except APIError as error:
-            if not left or not is_passing(error) or "Connect must be enabled" in str(error):
-                raise
-            log.warn("Waiting for the CA", error=str(error))
-            await asyncio.sleep(RETRY_S)
+    await proxy.start(config)
     async with _registration(caller, config, options.register_as) if options.register_as else contextlib.nullcontext():
         log.info("Proxy loaded config and ready to serve")
         if options.proxy_id:

@@ -10,7 +10,8 @@ from pyconsul_agent.api.connect.credentials import Credentials
 from pyconsul_agent.api.connect.listeners import Listeners
 from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
 from pyconsul_agent.api.connect.sockets import Address, shown
-from pyconsul_agent.api.transport import NOT_FOUND, Caller, escaped
+from pyconsul_agent.api.transport import NOT_FOUND, APIError, Caller, NoAnswer, escaped
+from pyconsul_agent.api.watching import is_passing
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError
 from pyconsul_agent.proxy.config import Listener, ProxyConfig, from_registration
@@ -41,6 +42,21 @@ class Proxy:
         await self.listeners.close()
         if self.credentials is not None:
             await self.credentials.stop()
+
+    async def start(self, config: ProxyConfig) -> None:
+        """As `apply`, but an agent that has answered once is waited for until it has its servers."""
+        logged = ""
+        while True:
+            try:
+                return await self.apply(config)
+            except (APIError, NoAnswer) as error:
+                may_pass = is_passing(error) if isinstance(error, APIError) else bool(logged)
+                if not may_pass or "Connect must be enabled" in str(error):
+                    raise
+                if str(error) != logged:
+                    self._log.warn("Waiting for the CA", error=str(error))
+                logged = str(error)
+            await asyncio.sleep(RETRY_S)
 
     async def apply(self, config: ProxyConfig) -> None:
         """Raises ConsulError; a listener that cannot be opened does not hold back the others."""

@@ -13,13 +13,13 @@ import pytest
 
 from conformance.root_rotation import rotate_under_traffic
 from pyconsul_agent import Consul, sync
-from pyconsul_agent.api.transport import Caller
+from pyconsul_agent.api.transport import Caller, NoAnswer, Reply
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.proxy import running
-from pyconsul_agent.proxy.config import from_registration
+from pyconsul_agent.proxy.config import ProxyConfig, from_registration
 from pyconsul_agent.proxy.running import Proxy
 from testbed.addresses import own
-from testbed.mesh import PATIENCE_S, connected, echoes, eventually, log_into, serving
+from testbed.mesh import PATIENCE_S, ScriptedAgent, connected, echoes, eventually, log_into, serving
 from testbed.processes import OURS, ROOT
 from testbed.waiting import wait_for
 from tests.unit.test_cli_golden import CLOSED, replay
@@ -102,6 +102,23 @@ async def test_a_proxy_serves_again_after_a_restart_of_its_agent(consul, followe
     await consul.restart()
     await caller.put(REGISTER, definition(local, at(9191)))  # an embedded agent forgets its services
     await eventually(lambda: echoes((HOST, 9191)))
+
+
+async def test_a_starting_proxy_outlasts_an_outage_once_its_agent_has_answered(monkeypatch):
+    monkeypatch.setattr(running, "RETRY_S", 0)
+    agent, lines = ScriptedAgent(), []
+    script = iter([NoAnswer("wrong address"), *[Reply(500, 0, b"No cluster leader")] * 100, NoAnswer("restarting")])
+
+    async def send(*request, send=agent.send):
+        agent.failures = {"/": failure} if (failure := next(script, None)) else {}
+        return await send(*request)
+
+    agent.send = send
+    async with Proxy(Caller(agent), log_into(lines)) as proxy:
+        with pytest.raises(NoAnswer, match="wrong address"):
+            await proxy.start(ProxyConfig("db", ()))
+        await proxy.start(ProxyConfig("db", ()))
+        assert proxy.credentials is not None and "".join(lines).count("Waiting for the CA") == 2
 
 
 async def test_a_rotation_of_the_root_refuses_no_connection(consul):
