@@ -12,7 +12,8 @@ from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.relay import Secured
 from pyconsul_agent.api.connect.sockets import Address, describe, dial, shown
 from pyconsul_agent.api.connect.watched import MALFORMED
-from pyconsul_agent.api.transport import LOG, NOT_FOUND, Caller, escaped
+from pyconsul_agent.api.transport import LOG, NOT_FOUND, APIError, Caller, escaped
+from pyconsul_agent.api.watching import is_passing
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, NetError
 from pyconsul_agent.wire.spiffe import Identity
@@ -71,6 +72,7 @@ class Outbound:
         self._path = f"/v1/query/{name}/execute" if upstream.is_query else f"/v1/health/connect/{name}"
         self._found: list[tuple[Address, Identity]] = []
         self._asked_at = -math.inf
+        self._is_outdated = False
         self._asking = asyncio.Lock()  # or a burst of connections would exceed the agent's limit for one client
 
     async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
@@ -79,7 +81,7 @@ class Outbound:
         began = now()
         async with timeout(upstream.connect_timeout_s), self._asking:
             if self._asked_at <= began - (INSTANCES_KEPT_S if self._found else 0):
-                self._asked_at, self._found = now(), await self._instances()
+                await self._look_up()
         # compat: Consul tries one instance only.
         left = random.sample(self._found, min(len(self._found), ATTEMPTS_MAX))
         why = "no healthy instances found"
@@ -96,6 +98,21 @@ class Outbound:
         self._asked_at = -math.inf
         raise NetError(f"failed to dial {upstream.name}: {why}")
 
+    async def _look_up(self) -> None:
+        """While servers do not answer, the last instances stay, with half of the time left to dial them."""
+        now, upstream = asyncio.get_running_loop().time, self._upstream
+        try:
+            async with timeout(upstream.connect_timeout_s / 2 if self._found else None):
+                self._asked_at, self._found, self._is_outdated = now(), await self._instances(), False
+        except (APIError, TimeoutError) as error:
+            if isinstance(error, APIError) and not is_passing(error):
+                self._found = []
+            if not self._found:
+                raise
+            if not self._is_outdated:
+                LOG.warning("using the last known instances of %s: %s", upstream.name, describe(error))
+            self._asked_at, self._is_outdated = now(), True
+
     async def _secured(self, address: Address, expected: Identity) -> Secured:
         sock = await dial(address)
         try:
@@ -111,7 +128,7 @@ class Outbound:
         query = {"dc": expected.datacenter, "stale": "", "connect" if is_query else "passing": "true"}
         reply = await self._caller.get(self._path, query)
         if reply.status == NOT_FOUND:
-            raise ConsulError(f"GET {self._path}: not found")
+            raise APIError(f"GET {self._path}: not found", reply.status)
         rows = reply.json()
         try:
             if is_query:
