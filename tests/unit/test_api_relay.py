@@ -5,13 +5,14 @@ import contextlib
 import errno
 import random
 import socket
+import struct
 
 import pytest
 
-from pyconsul_agent.api.connect import listeners, routes
+from pyconsul_agent.api.connect import listeners, relay, routes
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.routes import LocalService, Upstream
-from pyconsul_agent.api.transport import Caller
+from pyconsul_agent.api.transport import Caller, Reply
 from pyconsul_agent.proxy.config import Listener, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy
 from testbed.addresses import own
@@ -114,6 +115,25 @@ async def test_a_caller_that_vanishes_ends_an_endless_answer():
         await eventually(lambda: proxy.listeners.connections, 0)
 
 
+@pytest.mark.parametrize("uvloop", [False, True])
+def test_a_reset_right_behind_an_answer_ends_the_connection_after_all_of_it(uvloop, monkeypatch):
+    async def answer_and_reset(reader, writer):
+        await reader.readexactly(1)
+        with writer.get_extra_info("socket").dup() as raw:
+            writer.close()
+            await writer.wait_closed()
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            raw.sendall(bytes(5000))
+
+    async def main():
+        monkeypatch.setattr(relay._BUFFERS, "received", memoryview(bytearray(1000)))
+        async with proxied(answer_and_reset), connected(UPSTREAM) as (reader, writer):
+            writer.write(b"?")
+            assert await reader.read() == bytes(5000)
+
+    run_async(main(), uvloop=uvloop)
+
+
 async def test_a_denied_caller_never_reaches_the_application(caplog):
     reached = []
 
@@ -138,6 +158,18 @@ async def test_instances_that_are_down_are_passed_over(caplog):
         assert not await echoes(UPSTREAM) and "no healthy instances found" in caplog.text
         agent.instances = [CLOSED, PUBLIC, (HOST, 70000)]
         assert all([await echoes(UPSTREAM) for _ in range(8)])
+
+
+async def test_the_last_instances_serve_while_servers_are_away_but_not_after_a_refusal(monkeypatch, caplog):
+    monkeypatch.setattr(routes, "INSTANCES_KEPT_S", 0)
+    away, refused = Reply(500, 0, b"No known Consul servers"), Reply(403, 0, b"ACL not found")
+    async with proxied() as (agent, _):
+        served = []
+        for failure in (away, None, away, away, refused, away, None):
+            agent.failures = {"health": failure} if failure else {}
+            served.append(await echoes(UPSTREAM))
+    assert served == [False, True, True, True, False, False, True]
+    assert caplog.text.count("using the last known instances of db") == 1
 
 
 async def test_silent_peers_time_out_and_tcp_checks_are_not_logged(caplog):

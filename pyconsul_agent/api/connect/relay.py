@@ -126,9 +126,12 @@ class Secured:
 
 
 class _Direction:
-    """Reads only while all that was read has been sent."""
+    """Reads only while all that was read has been sent, and until the socket would block.
 
-    __slots__ = ("_convert", "_is_last", "_relay", "_sink", "_source", "_unsent")
+    uvloop reports a socket that was reset only once, however much there is left to read.
+    """
+
+    __slots__ = ("_convert", "_is_last", "_next_read", "_relay", "_sink", "_source", "_unsent")
 
     def __init__(
         self, relay: Relay, source: socket.socket, sink: socket.socket, convert: Callable[[memoryview], Converted]
@@ -139,9 +142,15 @@ class _Direction:
         self._convert = convert
         self._unsent: memoryview | None = None
         self._is_last = False
+        self._next_read: asyncio.Handle | None = None
         relay.loop.add_reader(source.fileno(), self._readable)
 
     def _readable(self) -> None:
+        if self._next_read is not None:
+            self._next_read.cancel()
+            self._next_read = None
+        if self._source.fileno() < 0:
+            return
         buffer = _BUFFERS.received
         try:
             count = self._source.recv_into(buffer)
@@ -160,7 +169,9 @@ class _Direction:
             return
         self._is_last = is_last or ended
         sent = self._send(data)
-        if sent is not None and sent < len(data):
+        if sent == len(data):
+            self._next_read = self._relay.loop.call_soon(self._readable)
+        elif sent is not None:
             self._unsent = memoryview(bytes(data[sent:]))
             self._relay.loop.remove_reader(self._source.fileno())
             self._relay.loop.add_writer(self._sink.fileno(), self._writable)
