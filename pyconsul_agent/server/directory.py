@@ -130,7 +130,7 @@ class ServerDirectory:
     def route(self, datacenter: str) -> ServerAddress | None:
         """The server of a datacenter to ask now."""
         for info in self._wan.get(datacenter, ()):
-            if info.status in ALIVE and info.short_name != self._own_name:
+            if info.status in ALIVE and (info.short_name, datacenter) != (self._own_name, self._datacenter):
                 return _address(info)
         return None
 

@@ -65,6 +65,17 @@ def test_a_secondary_follows_a_rotation_and_signs_on_without_the_primary():
     simulate(scenario)
 
 
+def test_servers_of_two_datacenters_may_have_the_same_node_name():
+    async def scenario(site):
+        primary = await site.server(connect=ON)
+        flags = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": ROOT}}
+        api = await site.server("secondary", node_name="server", connect=ON, **flags)
+        assert [each["Node"] for each in await primary.ok("GET /v1/catalog/nodes?dc=dc2")] == ["server"]
+        assert len(await path_to(await active(primary), api)) == 2
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("where", ["secondary", "vault", "secondary on vault"])
 def test_an_intermediate_is_renewed_after_half_of_its_life(where):
     async def scenario(site):
