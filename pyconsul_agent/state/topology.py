@@ -58,13 +58,16 @@ class Mesh:
             downstream_sources=downstreams,
         )
 
+    def allowed_upstreams(self, name: str) -> dict[str, str]:
+        """The other registered services that intentions let a service call, each with the reason."""
+        called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")} - {CONSUL, name}
+        return {other: why for other in sorted(called) if (why := self._reason(name, other))}
+
     def _by_intentions(self, name: str) -> tuple[dict[str, str], dict[str, str]]:
         """Upstreams and downstreams, each with its reason: a transparent proxy may call whatever is not denied."""
         callers = {proxy.destination_service_name for proxy in self._proxies if proxy.mode == "transparent"}
-        rows = self._store.tables.services.lookup("kind", b"") if name in callers else []
-        called = {row.service.service for row in rows} - {CONSUL}
         return (
-            {other: why for other in sorted(called) if (why := self._reason(name, other))},
+            self.allowed_upstreams(name) if name in callers else {},
             {other: why for other in sorted(callers - {name}) if (why := self._reason(other, name))},
         )
 

@@ -202,6 +202,7 @@ INTENTION_MATCH = Method("Intention.Match", IntentionQueryRequest, IndexedIntent
 INTERNAL_EVENT_FIRE = Method("Internal.EventFire", EventFireRequest, EventFireResponse)
 INTERNAL_GATEWAY_INTENTIONS = Method("Internal.GatewayIntentions", IntentionQueryRequest, IndexedIntentions)
 INTERNAL_GATEWAY_SERVICE_DUMP = Method("Internal.GatewayServiceDump", ServiceSpecificRequest, IndexedServiceDump)
+INTERNAL_INTENTION_UPSTREAMS = Method("Internal.IntentionUpstreams", ServiceSpecificRequest, IndexedServiceList)
 INTERNAL_KEYRING_OPERATION = Method(
     "Internal.KeyringOperation", KeyringRequest, KeyringResponses, where=Where.LOCAL, write=True
 )

@@ -12,7 +12,8 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca import csr as requests
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED, CASignRequest
-from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
+from pyconsul_agent.structs.methods import CONNECT_CA_SIGN, INTERNAL_INTENTION_UPSTREAMS
+from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from testbed.acl_cluster import ROOT, rule, simulate
 
 ON = {"enabled": True}
@@ -284,5 +285,24 @@ def test_topology_follows_redirects_and_intentions_and_hides_what_the_token_may_
         assert await side("job", "Upstreams") == {"db": intended}
         assert await side("db", "Downstreams") == {"web": registered, "job": intended}
         assert await side("db", "Downstreams", await api.token(rule("service", "db", "read"))) == {}
+
+    simulate(scenario)
+
+
+def test_the_upstreams_by_intentions_are_the_other_allowed_services_that_the_token_may_read():
+    async def scenario(site):
+        async def upstreams(token=ROOT):
+            asked = ServiceSpecificRequest(datacenter="dc1", service_name="web", token=token)
+            return [each.name for each in (await api.node.server.call(INTERNAL_INTENTION_UPSTREAMS, asked)).services]
+
+        api = await site.server(connect=ON)
+        for name in ("web", "db", "api", "admin"):
+            await api.ok("PUT /v1/agent/service/register", {"Name": name, "Connect": {"SidecarService": {}}})
+        assert await upstreams() == []
+        for name, action in (("*", "allow"), ("admin", "deny")):
+            await api.ok(f"PUT /v1/connect/intentions/exact?source=web&destination={name}", {"Action": action})
+        assert await upstreams() == ["api", "db"]
+        reader = await api.token(rule("service", "web", "read") + rule("service", "db", "read"))
+        assert await upstreams(reader) == ["db"]
 
     simulate(scenario)

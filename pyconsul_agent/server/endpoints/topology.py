@@ -1,4 +1,4 @@
-"""Internal.ServiceTopology and Internal.GatewayIntentions: what web interfaces draw of the mesh."""
+"""Internal.ServiceTopology, GatewayIntentions and IntentionUpstreams: who may call whom in the mesh."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.connect import NO_CA_CONFIG
+from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED, NO_CA_CONFIG
 from pyconsul_agent.server.seams import Endpoint
 from pyconsul_agent.state import catalog, connect_ca, intention
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.structs.intention_requests import IndexedIntentions, IntentionQueryRequest
-from pyconsul_agent.structs.requests import ServiceSpecificRequest
+from pyconsul_agent.structs.requests import IndexedServiceList, ServiceSpecificRequest
 from pyconsul_agent.structs.topology import IndexedServiceTopology
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class Topology:
         return [
             Endpoint(methods.INTERNAL_SERVICE_TOPOLOGY, self.service_topology),
             Endpoint(methods.INTERNAL_GATEWAY_INTENTIONS, self.gateway_intentions),
+            Endpoint(methods.INTERNAL_INTENTION_UPSTREAMS, self.intention_upstreams),
         ]
 
     async def service_topology(self, request: ServiceSpecificRequest) -> IndexedServiceTopology:
@@ -57,6 +59,22 @@ class Topology:
                 raise RPCError(f'failed to get sources for discovery chain target "{name}": {chain}')
             mesh = Mesh(self._store, watch, self._datacenter, default_allow=self._default_allow)
             return IndexedServiceTopology(index=mesh.index, service_topology=mesh.around(name, request.service_kind))
+
+        return await self._blocking.run(request, query)
+
+    async def intention_upstreams(self, request: ServiceSpecificRequest) -> IndexedServiceList:
+        """What a service may call. Consul's agents ask it for their transparent proxies."""
+        from pyconsul_agent.state.topology import Mesh
+
+        if self._ca is None:
+            raise RPCError(CONNECT_DISABLED)
+        if not request.service_name:
+            raise RPCError("Must provide a service name")
+
+        def query(watch: WatchSet) -> IndexedServiceList:
+            mesh = Mesh(self._store, watch, self._datacenter, default_allow=self._default_allow)
+            names = mesh.allowed_upstreams(request.service_name)
+            return IndexedServiceList(index=mesh.index, services=tuple(ServiceName(name=name) for name in names))
 
         return await self._blocking.run(request, query)
 
