@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+from pyconsul_agent.env.pem import client_authorities, load_pair, pair, read_file
+from pyconsul_agent.env.tls import client_context
 from pyconsul_agent.errors import ConfigError
 
 DEFAULT = "127.0.0.1:8500"
@@ -66,18 +68,20 @@ def _token(environ: Mapping[str, str]) -> str:
 
 
 def _tls(environ: Mapping[str, str]) -> ssl.SSLContext | None:
-    authority, folder = environ.get("CONSUL_CACERT") or None, environ.get("CONSUL_CAPATH") or None
+    authority, folder = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
     certificate, key = environ.get("CONSUL_CLIENT_CERT"), environ.get("CONSUL_CLIENT_KEY")
     is_verified = (environ.get("CONSUL_HTTP_SSL_VERIFY") or "true").lower() not in FALSE
     if not (authority or folder or certificate) and is_verified:
         return None
     try:
-        context = ssl.create_default_context(cafile=authority, capath=folder)
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would refuse certificates that Consul takes
-        if certificate:
-            context.load_cert_chain(certificate, key)
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"CONSUL_CACERT, CONSUL_CLIENT_CERT or CONSUL_CLIENT_KEY: {error}") from None
+        context = client_context(client_authorities(authority, folder))
+    except ValueError as error:
+        raise ConfigError(f"{'CONSUL_CACERT' if authority else 'CONSUL_CAPATH'}: {error}") from None
+    if certificate:
+        try:
+            load_pair(context, *pair(certificate, key or certificate, read_file))
+        except ValueError as error:
+            raise ConfigError(f"CONSUL_CLIENT_CERT or CONSUL_CLIENT_KEY: {error}") from None
     if not is_verified:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context

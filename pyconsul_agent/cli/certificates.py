@@ -60,7 +60,9 @@ def sign(
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     from pyconsul_agent.env import issuing
+    from pyconsul_agent.env.pem import plain_text
 
+    ca, ca_key = plain_text(ca).encode(), plain_text(ca_key).encode()
     try:
         parent, signer = x509.load_pem_x509_certificate(ca), load_pem_private_key(ca_key, None)
     except (ValueError, TypeError):

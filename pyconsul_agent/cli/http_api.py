@@ -16,7 +16,6 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any, Protocol, TextIO
 from urllib.parse import quote, quote_plus
 
@@ -377,7 +376,7 @@ def _header_value(token: str) -> str:
 
 def _tls(setting: Callable[[str, str], str], *, verify: bool) -> ssl.SSLContext:
     """The context that flags and environment ask for. Raises SetupError."""
-    from pyconsul_agent.env.pem import load_pair, pair
+    from pyconsul_agent.env.pem import load_pair, pair, read_file
     from pyconsul_agent.env.tls import client_context
 
     certificate, key = setting("client-cert", "CONSUL_CLIENT_CERT"), setting("client-key", "CONSUL_CLIENT_KEY")
@@ -386,7 +385,7 @@ def _tls(setting: Callable[[str, str], str], *, verify: bool) -> ssl.SSLContext:
     context = client_context(load_authorities(setting("ca-file", "CONSUL_CACERT"), setting("ca-path", "CONSUL_CAPATH")))
     if certificate:
         try:
-            load_pair(context, *pair(certificate, key, _read))
+            load_pair(context, *pair(certificate, key, read_file))
         except ValueError as error:
             raise SetupError(str(error)) from None
     if not verify:
@@ -396,27 +395,10 @@ def _tls(setting: Callable[[str, str], str], *, verify: bool) -> ssl.SSLContext:
 
 
 def load_authorities(file: str, folder: str) -> list[bytes]:
-    """The certificates of a file, else of all files below a folder; none for the system's. Raises SetupError."""
-    from pyconsul_agent.env.pem import authorities
+    """As `client_authorities`. Raises SetupError."""
+    from pyconsul_agent.env.pem import client_authorities
 
     try:
-        if file or not folder:
-            return authorities(file, _read) if file else []
-        found = [der for path in sorted(_files_below(folder)) for der in authorities(path, _read)]
+        return client_authorities(file, folder)
     except ValueError as error:
         raise SetupError(f"Error loading CA File: {error}") from None
-    if not found:
-        raise SetupError("Error loading CA File: no CAs found")
-    return found
-
-
-def _files_below(folder: str) -> Iterator[str]:
-    def fail(error: OSError) -> None:
-        raise ValueError(f"open {error.filename}: {(error.strerror or '').lower()}")
-
-    for inside, _, names in os.walk(folder, onerror=fail):
-        yield from (os.path.join(inside, name) for name in names)
-
-
-def _read(path: str) -> bytes:
-    return Path(path).read_bytes()

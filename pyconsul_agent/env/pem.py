@@ -23,14 +23,25 @@ CERTIFICATE = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 PRIVATE = "PRIVATE KEY"
 
 
+def read_file(path: str) -> bytes:
+    """The `Read` of programs other than the agent."""
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def plain_text(data: bytes) -> str:
+    """Without a byte order mark, and with plain line ends."""
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    return data.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n")
+
+
 def read_pem(path: str, read: Read) -> str:
     """The text of a file, with plain line ends. Raises ValueError with the path and Go's reason."""
     try:
         data = read(path)
     except OSError as error:
         raise ValueError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    text = data.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n")
+    text = plain_text(data)
     if text.count(BEGIN) > len(BLOCK.findall(text)):
         raise ValueError(f"{path} is damaged: a block begins and does not end")
     return text
@@ -69,6 +80,24 @@ def authorities(path: str, read: Read) -> list[bytes]:
     if not found:
         raise ValueError(f"{path} holds no certificate")
     return found
+
+
+def client_authorities(file: str, folder: str) -> list[bytes]:
+    """The certificates of a file, else of all files below a folder; none for the system's. Raises ValueError."""
+    if file or not folder:
+        return authorities(file, read_file) if file else []
+    found = [der for path in sorted(_files_below(folder)) for der in authorities(path, read_file)]
+    if not found:
+        raise ValueError("no CAs found")
+    return found
+
+
+def _files_below(folder: str) -> Iterator[str]:
+    def fail(error: OSError) -> None:
+        raise ValueError(f"open {error.filename}: {(error.strerror or '').lower()}")
+
+    for inside, _, names in os.walk(folder, onerror=fail):
+        yield from (os.path.join(inside, name) for name in names)
 
 
 def pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes], str]:

@@ -90,8 +90,8 @@ def test_opening_gives_the_bytes_that_were_sealed(agent, tmp_path, monkeypatch, 
 
 def test_set_config_sends_a_pair_of_files_and_a_root_of_another_key_is_refused(agent, tmp_path):
     other = Authority("Next CA", make_key=p256_key)
-    (tmp_path / "ca.json").write_text('{"Provider": "consul"}')
-    (tmp_path / "root.pem").write_text(other.pem)
+    (tmp_path / "ca.json").write_text('{"Provider": "consul"}', "utf-8-sig")
+    (tmp_path / "root.pem").write_text(other.pem, "utf-16", newline="\r\n")
     line = "connect ca set-config -config-file=ca.json -root-cert-file=root.pem -private-key-file=key.pem"
     assert "key is not that of the root" in run(agent, line)[1]
     (tmp_path / "key.pem").write_text(private(other.key))

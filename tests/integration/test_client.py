@@ -284,6 +284,14 @@ async def test_tls_is_verified_both_ways(running, tmp_path, monkeypatch):
                 await put()
             monkeypatch.setenv(name, str(value))
         assert await put()
+        for path in (files.ca, files.certificate, files.key):
+            path.write_text(path.read_text(), "utf-16", newline="\r\n")
+        assert await put()
+        (tmp_path / "cas").mkdir()
+        files.ca.rename(tmp_path / "cas" / "any-name.pem")
+        monkeypatch.delenv("CONSUL_CACERT")
+        monkeypatch.setenv("CONSUL_CAPATH", str(tmp_path / "cas"))
+        assert await put()
     await asyncio.sleep(0.05)  # asyncio ends a TLS connection when it has read the peer's end
 
 

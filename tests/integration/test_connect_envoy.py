@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from testbed.addresses import own
+from testbed.certificates import ServerFiles
 from testbed.processes import OURS, ROOT, AgentProcess
 from testbed.waiting import wait_for
 
@@ -46,6 +47,18 @@ def test_the_bootstrap_names_the_port_that_was_taken_and_xds_is_loaded_only_for_
     with socket.create_connection((ADDRESS, at["port_value"]), timeout=60) as connection:
         assert connection.recv(1)
     assert all(name in agent.log() for name in modules)
+
+
+def test_a_file_with_a_byte_order_mark_is_given_as_text_and_others_by_name(agent, tmp_path):
+    files = ServerFiles(tmp_path)
+    text = files.certificate.read_text()
+    files.certificate.write_text(text, "utf-8-sig", newline="\r\n")
+    flags = (f"-grpc-ca-file={files.ca}", f"-client-cert={files.certificate}", f"-client-key={files.key}")
+    printed = json.loads(command("-bootstrap", "-sidecar-for=web", f"-grpc-addr=https://{ADDRESS}:8503", *flags).stdout)
+    (cluster,) = printed["static_resources"]["clusters"]
+    assert cluster["transport_socket"]["typed_config"]["common_tls_context"]["tls_certificates"] == [
+        {"certificate_chain": {"inline_string": text}, "private_key": {"filename": str(files.key)}}
+    ]
 
 
 @pytest.mark.parametrize(

@@ -104,3 +104,11 @@ def test_what_cannot_be_is_refused_in_one_line(tmp_path, monkeypatch, arguments,
     assert text in err
     assert err.count("\n") == 1
     assert os.listdir(tmp_path) == []
+
+
+def test_an_authority_that_was_saved_as_utf_16_still_signs(made):
+    for path in (made / "ca").glob("*.pem"):
+        path.write_text(path.read_text(), "utf-16", newline="\r\n")
+    before = contexts(made / "server").rpc_certificate
+    assert quickstart("-dc=dc7", "-renew")[::2] == (0, "")
+    assert contexts(made / "server").rpc_certificate != before

@@ -84,7 +84,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli": {"env", "config", "telemetry", "query", "watch", "wire", "structs", "errors", "version"},
     "cli.commands.acl": {"acl", "cli", "wire", "errors"},
     "cli.commands.connect_proxy": {"api", "cli", "proxy", "telemetry", "errors"},
-    "cli.commands.connect_envoy": {"cli", "xds", "errors"},
+    "cli.commands.connect_envoy": {"cli", "env", "xds", "errors"},
     "cli.commands.validate": {"app", "cli", "config", "errors"},
     "cli.commands.agent": {"app", "cli", "env", "config", "telemetry", "structs", "errors", "version"},
     "cli.commands.recover": {"app", "cli", "env", "telemetry", "errors"},

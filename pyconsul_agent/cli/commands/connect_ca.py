@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from pathlib import Path
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
-from pyconsul_agent.env.pem import read_pem
+from pyconsul_agent.env.pem import read_file, read_pem
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire.documents import text_of
 from pyconsul_agent.wire.gojson_reader import parse
 
 PATH = "/v1/connect/ca/configuration"
@@ -31,10 +32,10 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
     if not name:
         return context.complain("The -config-file flag is required")
     try:
-        config = parse(Path(name).read_bytes())
+        config = parse(text_of(read_file(name)).encode())
     except OSError as error:
         return context.complain(f"Error reading config file: open {name}: {(error.strerror or str(error)).lower()}")
-    except ValueError as error:
+    except (DecodeError, ValueError) as error:
         return context.complain(f"Error parsing config file: {error}")
     if not isinstance(config, dict):
         return context.complain("Error parsing config file: expected a JSON object")
@@ -42,7 +43,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         if not (path := context.text(flag)):
             continue
         try:
-            text = read_pem(path, lambda found: Path(found).read_bytes())
+            text = read_pem(path, read_file)
         except ValueError as error:
             return context.complain(f"Error reading -{flag}: {error}")
         if not text.strip():

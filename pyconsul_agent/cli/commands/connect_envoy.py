@@ -16,6 +16,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, load_authorities
 from pyconsul_agent.cli.sidecars import sidecar_of
+from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.xds.bootstrap import Bootstrap, document, parse_address
 from pyconsul_agent.xds.settings import Settings
@@ -142,10 +143,18 @@ def _tls(context: Context, api: API) -> dict[str, Any]:
         "private_key": _setting(context, "client-key", "CONSUL_CLIENT_KEY"),
     }
     if all(pair.values()):
-        tls["tls_certificates"] = [{name: {"filename": os.path.abspath(path)} for name, path in pair.items()}]
+        tls["tls_certificates"] = [{name: _pem_source(path) for name, path in pair.items()}]
     elif any(pair.values()):
         raise ValueError("both client cert and client key must be provided")
     return tls
+
+
+def _pem_source(path: str) -> dict[str, str]:
+    """The file's name, or its text where Envoy could not read its encoding."""
+    text = read_pem(path, read_file)
+    if text.encode() == read_file(path).replace(b"\r\n", b"\n"):
+        return {"filename": os.path.abspath(path)}
+    return {"inline_string": text}
 
 
 def _execute(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
