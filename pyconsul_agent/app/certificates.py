@@ -11,6 +11,8 @@ from pyconsul_agent.env.tls import AgentTLS, covers
 
 DAY_S = 86_400.0
 WARNED_DAYS = 28
+OVERDUE_SHARE = 0.09
+"""With so little of its life left, a certificate of `auto_encrypt` should have been renewed."""
 
 
 class OwnCertificates:
@@ -31,6 +33,11 @@ class OwnCertificates:
     def _left_s(self, certificate: Certificate) -> float:
         return certificate.ends - self._wall_ns() / 1e9
 
+    def _warned_s(self, certificate: Certificate) -> float:
+        if certificate is self._read.get(self._tls.now.issued_certificate):
+            return OVERDUE_SHARE * (certificate.ends - certificate.begins)
+        return WARNED_DAYS * DAY_S
+
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Seconds until the first of them ends."""
         if left := [self._left_s(certificate) for certificate in self._certificates()]:
@@ -45,7 +52,7 @@ class OwnCertificates:
                 self._log.error("the certificate of this agent has expired", **pairs)
             elif certificate.begins > self._wall_ns() / 1e9:
                 self._log.error("the certificate of this agent is not valid yet: is the clock right?", **pairs)
-            elif left_s < WARNED_DAYS * DAY_S:
+            elif left_s < self._warned_s(certificate):
                 self._log.warn("the certificate of this agent expires soon", days=int(left_s / DAY_S), **pairs)
         rpc = self._tls.now.rpc_certificate
         if self._server_name and rpc:

@@ -168,6 +168,8 @@ class Contexts:
     checks: CheckTLS = field(default_factory=CheckTLS)
     rpc_certificate: bytes = b""
     https_certificate: bytes = b""
+    issued_certificate: bytes = b""
+    """That of `auto_encrypt`, which the agent renews itself."""
 
     @property
     def certificates(self) -> tuple[bytes, ...]:
@@ -252,6 +254,7 @@ def load_contexts(
         checks=CheckTLS(for_rpc, check_name) if check_name else CheckTLS(),
         rpc_certificate=for_rpc.chain[0] if for_rpc.chain else b"",
         https_certificate=for_https.chain[0] if for_https.chain else b"",
+        issued_certificate=issued.chain[0] if issued else b"",
     )
 
 
