@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
 
 from pyconsul_agent.env.base import Clock, Resolver
 from pyconsul_agent.env.certificates import request_certificate
@@ -19,7 +20,7 @@ from pyconsul_agent.env.tls import Issued
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.structs.base import duration, record
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import msgpack, netrpc
@@ -32,7 +33,9 @@ AT_ONCE = 2
 PAUSE_S_MAX = 600.0
 RENEWAL = (0.6, 0.9)
 """In this part of its life a certificate is renewed."""
-ROOTS_PAUSE_S = 10.0
+ROOTS_PAUSE_S, FAILED_PAUSE_S = 1.0, 10.0
+ROOTS_WAIT = duration(60.0)
+"""A restore between two queries for the roots is noticed after it."""
 FAILURES_MAX = 3
 """After so many failed calls in a row the certificate is suspected."""
 SPREAD_S = 30.0
@@ -75,7 +78,7 @@ class AutoEncrypt:
         self._log = log
         self._take = take
         self._ends_s = 0.0
-        self._signed_by = ""
+        self._signed_by = self._root_id = ""
         self._renewed = asyncio.Event()
 
     async def obtain(self) -> None:
@@ -100,11 +103,15 @@ class AutoEncrypt:
     async def follow(self, roots: Callable[[DCSpecificRequest], Awaitable[IndexedCARoots]]) -> None:
         """Until cancelled: renew early when another key signs, or when servers no longer accept the certificate."""
         index = failures = 0
+        asked = DCSpecificRequest(datacenter=self._wanted.datacenter, max_query_time=ROOTS_WAIT)
         while True:
-            await asyncio.sleep(ROOTS_PAUSE_S)
+            await asyncio.sleep(ROOTS_PAUSE_S if index else FAILED_PAUSE_S)
+            spread_s = SPREAD_S
             try:
-                found = await roots(DCSpecificRequest(datacenter=self._wanted.datacenter, min_query_index=index))
+                found = await roots(replace(asked, min_query_index=index))
                 index, failures, outdated = found.index, 0, _signing_key(found) != self._signed_by
+                if all(root.id != self._root_id for root in found.roots or ()):
+                    spread_s = ROOTS_PAUSE_S  # after a restore: servers refuse every new connection
             except ConsulError as error:
                 self._log.debug("Cannot watch the CA roots", error=str(error))
                 # TLS 1.3 refuses a certificate after the handshake, so that looks like any lost connection.
@@ -112,7 +119,7 @@ class AutoEncrypt:
                 index, outdated = 0, failures >= FAILURES_MAX
             if outdated:
                 failures = 0
-                await asyncio.sleep(self._random.uniform(0, SPREAD_S))
+                await asyncio.sleep(self._random.uniform(0, spread_s))
                 await self.obtain()
 
     def _pauses(self) -> Iterator[float]:
@@ -184,6 +191,7 @@ class AutoEncrypt:
             raise ValueError("the answer has no certificate")
         self._take(issued)
         self._signed_by = _signing_key(signed.connect_ca_roots)
+        self._root_id = signed.connect_ca_roots.active_root_id
         self._renewed.set()
         self._ends_s = float(signed.issued_cert.valid_before.unix_seconds)
         self._log.info("automatically upgraded to TLS")

@@ -53,6 +53,31 @@ def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
     simulate(scenario)
 
 
+def test_a_client_warns_of_the_end_of_its_certificate_only_when_the_renewal_is_overdue():
+    async def scenario(site):
+        _, client = await started(site)
+        for hours, is_warned in ((0, False), (70, True)):
+            client.node.host.wall_offset_s += hours * 3600
+            client.node.agent._certificates.look()
+            assert any("expires soon" in line and ".agnt." in line for line in site.log) == is_warned
+
+    simulate(scenario)
+
+
+def test_a_client_renews_within_seconds_when_a_restore_takes_its_root_away():
+    async def scenario(site):
+        server, client = await started(site)
+        archive = (await server.ask("GET /v1/snapshot")).body
+        await server.ok(CONFIGURE, builtin(PrivateKeyBits=384))
+        await asyncio.sleep(45)
+        await server.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(3)
+        certificate = x509.load_der_x509_certificate(client.node.agent._tls.now.rpc_certificate)
+        certificate.verify_directly_issued_by(await active(server))
+
+    simulate(scenario)
+
+
 def test_a_client_whose_root_the_servers_have_lost_gets_a_new_certificate():
     async def scenario(site):
         server, client = await started(site)
