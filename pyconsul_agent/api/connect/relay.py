@@ -107,11 +107,12 @@ class Secured:
     def decrypt(self, data: memoryview) -> Converted:
         """All complete records; OpenSSL keeps the part of one. The result is valid until the thread's next call."""
         incoming, plain, filled, is_last = _BUFFERS.incoming, _BUFFERS.decrypted, 0, False
-        read: Callable[..., Any] = self._tls.read
+        tls = self._tls
+        read: Callable[..., Any] = ssl.SSLObject.read  # for each record; `handshake` has checked the peer
         try:
             incoming.write(data)
             while incoming.pending and not is_last:
-                count = read(RECORD_BYTES, plain[filled:])
+                count = read(tls, RECORD_BYTES, plain[filled:])
                 filled, is_last = filled + count, not count
         except ssl.SSLWantReadError:
             pass
@@ -172,7 +173,7 @@ class _Direction:
         if sent == len(data):
             self._next_read = self._relay.loop.call_soon(self._readable)
         elif sent is not None:
-            self._unsent = memoryview(bytes(data[sent:]))
+            self._unsent = memoryview(data)[sent:] if isinstance(data, bytes) else memoryview(bytes(data[sent:]))
             self._relay.loop.remove_reader(self._source.fileno())
             self._relay.loop.add_writer(self._sink.fileno(), self._writable)
 
