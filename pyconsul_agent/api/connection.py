@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from urllib.parse import urlsplit
 
-from pyconsul_agent.env.pem import client_authorities, load_pair, pair, read_file
+from pyconsul_agent.env.pem import certificates, load_pair, pair, read_file, read_pem
 from pyconsul_agent.env.tls import client_context
 from pyconsul_agent.errors import ConfigError
 
@@ -74,9 +76,9 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext | None:
     if not (authority or folder or certificate) and is_verified:
         return None
     try:
-        context = client_context(client_authorities(authority, folder))
-    except ValueError as error:
-        raise ConfigError(f"{'CONSUL_CACERT' if authority else 'CONSUL_CAPATH'}: {error}") from None
+        context = client_context(_authorities(authority, folder))
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"CONSUL_CACERT or CONSUL_CAPATH: {error}") from None
     if certificate:
         try:
             load_pair(context, *pair(certificate, key or certificate, read_file))
@@ -85,3 +87,13 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext | None:
     if not is_verified:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
+
+
+def _authorities(file: str, folder: str) -> list[bytes]:
+    """The certificates of both; a folder may hold other files too. Raises OSError and ValueError."""
+    paths = [str(path) for path in sorted(Path(folder).glob("*")) if path.is_file()] if folder else []
+    paths = [path for path in paths if os.access(path, os.R_OK)] + ([file] if file else [])
+    found = [der for path in paths for der in certificates(read_pem(path, read_file))]
+    if (file or folder) and not found:
+        raise ValueError(f"{file or folder} holds no certificate")
+    return found

@@ -292,6 +292,9 @@ async def test_tls_is_verified_both_ways(running, tmp_path, monkeypatch):
         monkeypatch.delenv("CONSUL_CACERT")
         monkeypatch.setenv("CONSUL_CAPATH", str(tmp_path / "cas"))
         assert await put()
+        (tmp_path / "cas" / "README").write_text("no certificate")
+        monkeypatch.setenv("CONSUL_CACERT", str(files.certificate))
+        assert await put()
     await asyncio.sleep(0.05)  # asyncio ends a TLS connection when it has read the peer's end
 
 
