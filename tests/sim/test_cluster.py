@@ -362,3 +362,16 @@ def test_a_server_that_saw_everybody_fail_finds_the_cluster_after_a_restart():
         await run.alive(within_s=90)
 
     run_example(scenario, seed=10)
+
+
+def test_a_suspicion_is_logged_under_its_own_pool(monkeypatch):
+    async def scenario(run):
+        lines = []
+        monkeypatch.setattr(run.cluster, "log", lambda node, text: lines.append(text))
+        run.cluster.isolate(run.nodes["server3"])
+        await asyncio.sleep(20)
+        run.cluster.heal()
+        assert "memberlist.wan: memberlist: Suspect server3.dc1 has" in "".join(lines)
+        assert "memberlist.lan: memberlist: Suspect server3 has" in "".join(lines)
+
+    run_example(scenario)

@@ -300,7 +300,7 @@ class GossipDriver:
     def _write_log(self, line: LogLine) -> None:
         pairs = {("from_" if key == "from" else key): value for key, value in line.pairs}
         if line.event:
-            self._log.event(line.event, **pairs)
+            self._log.event(line.event, **{"pool": self._options.serf.pool, **pairs})
         else:
             getattr(self._log, line.level.value)(line.message, **pairs)
 
