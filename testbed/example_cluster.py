@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.server import plain_reads
+from pyconsul_agent.server.catalog_rows import CatalogRows
 from pyconsul_agent.sim.certificates import secure
 from pyconsul_agent.sim.http_client import parse
 from testbed.acl_cluster import API, DNS_PORT, simulate
@@ -81,6 +82,7 @@ class Example:
     def general_path(self, node):
         with (
             patch.object(plain_reads, "METHODS", {}),
+            patch.object(CatalogRows, "_rights_of", lambda *_: None),
             patch.object(node.agent._dns, "_plain", None),
             patch.object(node.agent._dns, "_prepared", None),
         ):

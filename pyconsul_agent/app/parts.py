@@ -328,6 +328,7 @@ def make_dns(
         cache=cache,
         meter=metrics.parts.dns,
         reads=node.reads,
+        rows=node.rows if isinstance(node, ServerNode) else None,
     )
 
 

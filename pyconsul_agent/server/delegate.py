@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf.consul import wan_name
+from pyconsul_agent.server.catalog_rows import CatalogRows
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.diagnosis import LeaderWatch
 from pyconsul_agent.server.dispatch import Dispatcher
@@ -48,6 +49,7 @@ class ServerDelegate:
         self.tokens = tokens
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
         self.writes = ServerWrites(core, dispatcher, service.limiter, tokens)
+        self.rows = CatalogRows(core, dispatcher, service.limiter, tokens, self.reads)
         self._config = core.config
         self._store = core.store
         self._raft = core.raft

@@ -165,7 +165,7 @@ class ServerNode(ServerDelegate):
             core.tls.admit(lambda: [root.root_cert for root in core.store.tables.ca_roots.scan()])
         rpc = RPCServer(
             env.net, env.clock, log.named("rpc"), self._service,
-            plain=self.reads.serve, raft_accept=self._accept_raft,
+            plain=self.rows.serve, raft_accept=self._accept_raft,
             snapshot=SnapshotPort(self._snapshots.answer, log.named("snapshot")).serve,
             grpc=streaming.serve if config.enable_streaming else None,
             limits=RPCLimits(

@@ -8,6 +8,7 @@ raw text (catalog names) and sends it as UTF-8. What the records mean is not kno
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from struct import Struct
 from struct import error as StructError
@@ -58,6 +59,18 @@ _TEXT = tuple(
     f"\\{chr(octet)}" if chr(octet) in ".\\\"'@;() " else chr(octet) if 33 <= octet < 127 else f"\\{octet:03d}"
     for octet in range(256)
 )
+USUAL_HEADER = rb"..[\x00-\x07].\0\x01\0\0\0\0\0[\0\x01]"
+"""A pattern: opcode QUERY, one question, at most one additional record."""
+_USUAL_QUERY = re.compile(
+    USUAL_HEADER
+    + rb"(.([\x01-\x2c\w-]{1,253}\0)....)"  # the question; its name without the first length
+    + rb"(?:\0\0\x29(..)....(..)(.*))?",  # OPT: UDP size, length of the options, the options
+    re.DOTALL,
+)
+_USUAL_LABEL_MAX = 0x2C
+"""Lengths up to this are no letter, digit, hyphen or underscore."""
+_LENGTHS_TO_DOTS = b"." * (_USUAL_LABEL_MAX + 1) + bytes(range(_USUAL_LABEL_MAX + 1, 256))
+_TO_QUESTION = _SHORT.pack(0xC000 | HEADER_BYTES)
 
 
 class CannotPack(ConsulError):
@@ -74,7 +87,7 @@ class Record(NamedTuple):
     cls: int = IN
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Edns:
     """What a query's OPT record says that matters here. `ecs` is (family, source length, address octets)."""
 
@@ -82,9 +95,12 @@ class Edns:
     ecs: tuple[int, int, bytes] | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Query:
-    """An acceptable query. `name` is None for a message that ended after its header."""
+    """An acceptable query. `name` is None for a message that ended after its header.
+
+    Never changed, but not frozen: that would double the time that reading one takes.
+    """
 
     id: int
     flags: int
@@ -92,6 +108,8 @@ class Query:
     type: int
     cls: int
     edns: Edns | None = None
+    question: bytes = field(default=b"", compare=False)
+    """The question section as it came, if the query is of the usual form."""
 
 
 @dataclass(slots=True)
@@ -140,6 +158,31 @@ def parse_query(data: bytes) -> Query | bytes | None:
     except DecodeError:
         return pack(Message(id_, formerr, (name, type_, cls)))
     return Query(id_, flags, name, type_, cls, edns)
+
+
+def parse_usual_query(data: bytes) -> Query | None:
+    """As `parse_query` in a few steps, for one question with a plain name and at most an OPT record; else None."""
+    found = _USUAL_QUERY.fullmatch(data)
+    if found is None:
+        return None
+    question, labels, udp_size, size, options = found.groups()
+    name, at, count = labels.translate(_LENGTHS_TO_DOTS).decode(), 0, 0
+    end = len(name)
+    while at < end and 0 < question[at] <= _USUAL_LABEL_MAX:
+        at += question[at] + 1
+        count += 1
+    if at != end or name.count(".") != count:
+        return None
+    edns = None
+    if udp_size is not None:
+        if not data[11] or size[0] << 8 | size[1] != len(options):
+            return None
+        try:
+            edns = Edns(udp_size[0] << 8 | udp_size[1], _ecs(options) if options else None)
+        except DecodeError:
+            return None
+    type_, cls = _QUESTION.unpack_from(question, end + 1)
+    return Query(data[0] << 8 | data[1], data[2] << 8 | data[3], name, type_, cls, edns, question)
 
 
 def _rejected(flags: int, rcode: int) -> int:
@@ -346,6 +389,37 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
         for record in section:
             _write_record(out, record, known)
     return bytes(out)
+
+
+def pack_reply(
+    query: Query, flags: int, answers: Sequence[Record], authority: Sequence[Record], additional: Sequence[Record]
+) -> bytes:
+    """As `pack` with compression, for a query of the usual form: its question is copied. Raises CannotPack."""
+    out = bytearray(_HEADER.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question)
+    known = None
+    for record in (*answers, *authority, *additional):
+        name, type_, ttl, data, cls = record
+        if name == query.name and type_ in (A, AAAA, TXT) and len(data) == 1 and isinstance(data[0], bytes):
+            out += owned_record(type_, ttl, data[0], cls)
+            continue
+        if known is None and type_ != OPT:
+            known = _suffixes(query)
+        _write_record(out, record, known)
+    return bytes(out)
+
+
+def owned_record(type_: int, ttl: int, content: bytes, cls: int = IN) -> bytes:
+    """A record whose owner is a pointer to the question's name."""
+    return _TO_QUESTION + _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
+
+
+def _suffixes(query: Query) -> dict[str, int]:
+    """What `_write_name` would know after a question of the usual form."""
+    known, name, at = {}, query.name or ".", 0
+    while length := query.question[at]:
+        known[name[at:]] = HEADER_BYTES + at
+        at += length + 1
+    return known
 
 
 def _write_record(out: bytearray, record: Record, known: dict[str, int] | None) -> None:

@@ -87,6 +87,11 @@ def trim_udp(message: Message, edns: Edns | None, *, answer_limit: int, compress
     return len(message.answers) < before
 
 
+def fits_udp(answers: int, size: int, answer_limit: int) -> bool:
+    """Whether `trim_udp` leaves a message of so many answers and octets as it is, whatever the client takes."""
+    return answers <= answer_limit and answers <= UDP_ANSWERS_MAX and size <= UDP_BYTES - UDP_HEADROOM
+
+
 def trim_tcp(message: Message, *, compress: bool) -> bool:
     """Cut `message` in place for TCP; returns whether answers were cut."""
     before = len(message.answers)

@@ -25,9 +25,11 @@ from pyconsul_agent.wire.dns import (
     Record,
     opt_record,
     pack,
+    pack_reply,
 )
-from pyconsul_agent.wire.dns_trim import trim_tcp, trim_udp
+from pyconsul_agent.wire.dns_trim import fits_udp, trim_tcp, trim_udp
 
+COPIED = RD | CD
 _WITHOUT_SCOPE = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
 
 
@@ -67,13 +69,12 @@ class Instances:
     def reply(self, query: Query, places: Sequence[int]) -> bytes:
         """The UDP reply with the instances at `places`. Raises CannotPack."""
         rows = [self.rows[place] for place in places]
-        outcome = Outcome(NOERROR, service_answer(rows, self.asked, {}))
-        return finish(query, outcome, self.asked.config, tcp=False, may_trim=True)
+        return finish_udp(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
 
 
 def finish(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> bytes:
     """Pack an outcome as it fits its transport. Raises CannotPack."""
-    flags = QR | AA | _copied(query) | outcome.rcode | (RA if config.recursors else 0)
+    flags = own_flags(config) | _copied(query) | outcome.rcode
     message = Message(query.id, flags, _question(query), outcome.answers, outcome.authority, outcome.additional)
     if query.edns is not None:
         scope = 0
@@ -91,6 +92,19 @@ def finish(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_
     return pack(message, compress=compress)
 
 
+def finish_udp(query: Query, rcode: int, built: Built, authority: Sequence[Record], config: DNSConfig) -> bytes:
+    """As `finish`, which is spared for a usual query whose reply needs no cutting. Raises CannotPack."""
+    count, limit = len(built.answers), config.udp_answer_limit
+    if query.question and fits_udp(count, 0, limit) and not config.disable_compression:
+        additional = built.additional if query.edns is None else [*built.additional, opt_record(query.edns)]
+        reply = pack_reply(query, own_flags(config) | _copied(query) | rcode, built.answers, authority, additional)
+        if fits_udp(count, len(reply), limit):
+            return reply
+    outcome = Outcome(rcode, built)
+    outcome.authority = list(authority)
+    return finish(query, outcome, config, tcp=False, may_trim=True)
+
+
 def refusal(query: Query) -> bytes:
     """The reply to a name outside every zone, without recursors."""
     return pack(Message(query.id, QR | _copied(query) | REFUSED, _question(query)))
@@ -103,10 +117,15 @@ def failure(query: Query) -> bytes:
     return pack(Message(query.id, flags, _question(query), additional=extra))
 
 
+def own_flags(config: DNSConfig) -> int:
+    """The flags of every reply from the agent's own zones."""
+    return QR | AA | (RA if config.recursors else 0)
+
+
 def _copied(query: Query) -> int:
     """The flags of the query that its reply repeats."""
     opcode = query.flags & OPCODE
-    return opcode if opcode else query.flags & (RD | CD)
+    return opcode if opcode else query.flags & COPIED
 
 
 def _question(query: Query) -> tuple[str, int, int] | None:

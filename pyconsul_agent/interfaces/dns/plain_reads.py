@@ -1,7 +1,8 @@
 """UDP questions for a service or a node as plain reads (`agent.plain_reads`).
 
-Where the catalog is another agent's, each question is a call; while the replies are the same, the answer is put
-together as `prepared` does it.
+A server reads its own rows. Where the catalog is another agent's, each question is a call; while the replies are the
+same, the answer is put together as `prepared` does it. `direct` answers from rows that are fresh; errors, old replies,
+host names and the names of the mesh go through the handlers of `lookup`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.direct import Answer, DirectAnswers, Rows
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, finish
 from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.interfaces.dns.prepared import (
@@ -29,8 +31,18 @@ from pyconsul_agent.interfaces.dns.prepared import (
     source_of,
 )
 from pyconsul_agent.structs.base import duration
+from pyconsul_agent.structs.catalog import NodeServices
+from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICES
+from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, IndexedNodeServices
 from pyconsul_agent.telemetry.net_meters import STALE_S, DNSMeter
-from pyconsul_agent.wire.dns import CannotPack, Query, Record
+from pyconsul_agent.wire.catalog_reads import (
+    Options,
+    decode_instances_reply,
+    decode_node_reply,
+    node_call,
+    split_node_call,
+)
+from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
 from pyconsul_agent.wire.plain_reads import KeptReply
 
 QUESTIONS_MAX = 1024
@@ -38,6 +50,7 @@ DECODED_FACTOR = 3
 """About how much more memory than a reply its decoded rows take."""
 
 Send = Callable[[bytes], None]
+Lookup = plans.NodeLookup | plans.ServiceLookup
 
 
 class _NoRecursion:
@@ -48,11 +61,13 @@ class _NoRecursion:
 class _Question:
     """`source` is what was made of the reply `kept`, and `reply` puts answers together of it."""
 
-    __slots__ = ("bytes", "is_plain", "kept", "query", "read", "reply", "source")
+    __slots__ = ("body", "bytes", "is_direct", "is_plain", "kept", "method", "plan", "query", "reply", "source")
 
-    def __init__(self, query: Query, read: PlainRead[Outcome]) -> None:
+    def __init__(self, query: Query, plan: Lookup, is_direct: bool) -> None:
         self.query = query
-        self.read = read
+        self.plan = plan
+        self.is_direct = is_direct
+        self.method, self.body = "", b""
         self.is_plain = True
         self.kept: KeptReply | None = None
         self.source: Instances | Fixed | None = None
@@ -66,6 +81,7 @@ class PlainQuestions:
     def __init__(
         self,
         reads: Reads,
+        rows: Rows | None,
         config: DNSConfig,
         clock: Clock,
         draw: random.Random,
@@ -75,6 +91,7 @@ class PlainQuestions:
         general: Callable[[bytes, Address, Send], None],
     ) -> None:
         self._reads = reads
+        self._rows = rows
         self._clock = clock
         self._draw = draw
         self._meter = meter
@@ -88,47 +105,104 @@ class PlainQuestions:
 
     def use(self, config: DNSConfig) -> None:
         """Answer by another configuration."""
-        self._lookups.config = config
+        self._config = self._lookups.config = config
+        self._direct = DirectAnswers(config, self._clock, self._draw)
+        self._node_options: Options | None = None
         self._fresh_max = duration(min(config.max_stale_s, STALE_S))
         self._forget()
 
     def take_known(self, data: bytes, from_: Address, send: Send) -> bool:
         """Forward a question that came before, if it is one."""
         question = self._questions.get(data[2:])
-        return question is not None and question.is_plain and self._forward(question, data, from_, send)
+        if question is None or not question.is_plain or not self._reads.forwards(self._config.allow_stale):
+            return False
+        self._forward(question, data, from_, send)
+        return True
 
     def take(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
         """Answer or forward a question; False if it is no plain read."""
-        config, began = self._lookups.config, self._clock.monotonic()
+        config, began = self._config, self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX or data[2:] in self._questions:
             return False
-        plan = plans.plan(query.name.lower(), query.type, config)
-        if not isinstance(plan, plans.ServiceLookup | plans.NodeLookup):
-            return False
+        plan = self._direct.plan(query.name.lower(), query.type)
         try:
-            read = PlainRead(partial(self._lookups.answer, query, plan, ""), self._reads.datacenter)
-        except NotPlain:
+            if isinstance(plan, Lookup) and self._reads.forwards(config.allow_stale):
+                self._forward(self._remembered(data, query, plan), data, from_, send)
+                return True
+            stamp = None if self._prepared is None else self._prepared.stamp()
+            answer = self._answer_here(query, plan)
+        except (NotPlain, CannotPack):
             return False
-        question = _Question(query, read)
-        if self._forward(question, data, from_, send):
-            self._remember(data, question)
-            return True
-        stamp = None if self._prepared is None else self._prepared.stamp()
-        reply = self._reads.answer(read.method, read.request)
-        answer = None if reply is None else self._resolve(question, reply)
         if answer is None:
             return False
-        if self._prepared is not None and stamp is not None and question.source is not None:
-            self._prepared.put(data, stamp, query, question.source)
+        reply, source = answer
+        if self._prepared is not None and stamp is not None and source is not None:
+            self._prepared.put(data, stamp, query, source)
         self._meter.answered(self._clock.monotonic() - began, reverse=False)
-        send(data[:2] + answer)
+        send(reply)
         return True
 
-    def _forward(self, question: _Question, data: bytes, from_: Address, send: Send) -> bool:
+    # --- at this agent --------------------------------------------------------------------------------------------
+
+    def _answer_here(self, query: Query, plan: plans.Plan) -> Answer | None:
+        """Raises NotPlain and CannotPack."""
+        config, direct, rows = self._config, self._direct, self._rows
+        if not isinstance(plan, Lookup):
+            return direct.negative(query, NXDOMAIN) if isinstance(plan, plans.Absent) else None
+        if rows is None or not direct.covers(plan, query.type) or self._reads.last_contact() > self._fresh_max:
+            read = self._read(query, plan)
+            reply = self._reads.answer(read.method, read.request)
+            return None if reply is None else self._by_handler(query, read, reply)
+        if isinstance(plan, plans.NodeLookup):
+            if (nodes := rows.node(plan.node, config.token, config.allow_stale)) is None:
+                return None
+            if (answer := direct.node(query, nodes[0] if nodes else None)) is not None:
+                return answer
+            reply = IndexedNodeServices(node_services=NodeServices(node=nodes[0]))
+        else:
+            if (instances := rows.instances(plan.service, plan.tag, config.token, config.allow_stale)) is None:
+                return None
+            if (answer := direct.service(query, plan.service, instances)) is not None:
+                return answer
+            reply = IndexedCheckServiceNodes(nodes=tuple(instances))
+        return self._by_handler(query, self._read(query, plan), reply)  # there is a host name
+
+    # --- by the handlers of the general path ----------------------------------------------------------------------
+
+    def _read(self, query: Query, plan: Lookup) -> PlainRead[Outcome]:
+        """Raises NotPlain."""
+        return PlainRead(partial(self._lookups.answer, query, plan, ""), self._reads.datacenter)
+
+    def _by_handler(self, query: Query, read: PlainRead[Outcome], reply: Any) -> Answer | None:
+        """None for a reply that is too old. Raises NotPlain and CannotPack."""
+        if getattr(reply, "last_contact", 0) > duration(self._config.max_stale_s):
+            return None
+        outcome = read.result(reply)
+        packed = finish(query, outcome, self._config, tcp=False, may_trim=True)
+        return packed, source_of(outcome, packed)
+
+    # --- forwarded ------------------------------------------------------------------------------------------------
+
+    def _remembered(self, data: bytes, query: Query, plan: Lookup) -> _Question:
+        """A new question with its call. Raises NotPlain."""
+        question = _Question(query, plan, self._direct.covers(plan, query.type))
+        if question.is_direct and isinstance(plan, plans.NodeLookup) and self._node_options is not None:
+            question.method = CATALOG_NODE_SERVICES.name
+            question.body = node_call(self._node_options, plan.node.encode())
+        else:
+            read = self._read(query, plan)
+            question.method, question.body = read.method.name, read.encoded()
+            if isinstance(plan, plans.NodeLookup) and (parts := split_node_call(question.body)) is not None:
+                self._node_options = parts[0]  # calls for other nodes differ in nothing but the name
+        if len(self._questions) >= QUESTIONS_MAX:
+            self._forget()
+        self._questions[data[2:]] = question
+        return question
+
+    def _forward(self, question: _Question, data: bytes, from_: Address, send: Send) -> None:
         answered = partial(self._answered, question, data, from_, send, self._clock.monotonic())
-        is_sent = question.read.forward(self._reads, answered)
-        self.in_work += is_sent
-        return is_sent
+        self._reads.forward(question.method, question.body, answered)
+        self.in_work += 1
 
     def _answered(
         self,
@@ -142,8 +216,7 @@ class PlainQuestions:
         self.in_work -= 1
         answer = self._repeated(question, outcome) if isinstance(outcome, bytes) else None
         if answer is None and outcome is not None:
-            reply, question.kept = question.read.decoded(outcome)
-            answer = self._resolve(question, reply)
+            answer = self._resolve(question, outcome)
             self._grown(question, (1 + DECODED_FACTOR) * len(question.kept or b"") - question.bytes)
         if answer is None:
             self._general(data, from_, send)
@@ -166,25 +239,39 @@ class PlainQuestions:
         except CannotPack:
             return None
 
-    def _resolve(self, question: _Question, reply: Any) -> bytes | None:
+    def _resolve(self, question: _Question, outcome: bytes | RPCError) -> bytes | None:
         """The answer after its id; None if it takes further look-ups, or the general path has a failure to report."""
         question.source = question.reply = None
-        config = self._lookups.config
-        if getattr(reply, "last_contact", 0) > duration(config.max_stale_s):
-            return None
         try:
-            outcome = question.read.result(reply)
-            answer = finish(question.query, outcome, config, tcp=False, may_trim=True)
+            answer = self._directly(question, outcome) if question.is_direct and isinstance(outcome, bytes) else None
+            if answer is None:
+                read = self._read(question.query, question.plan)
+                reply, question.kept = read.decoded(outcome)
+                answer = self._by_handler(question.query, read, reply)
         except (NotPlain, CannotPack):
             question.is_plain = False
             return None
-        question.source = source_of(outcome, answer)
-        return answer[2:]
+        if answer is None:
+            return None
+        packed, question.source = answer
+        return packed[2:]
 
-    def _remember(self, data: bytes, question: _Question) -> None:
-        if len(self._questions) >= QUESTIONS_MAX:
-            self._forget()
-        self._questions[data[2:]] = question
+    def _directly(self, question: _Question, data: bytes) -> Answer | None:
+        """None for a reply that is unusual or not fresh. Raises CannotPack."""
+        if isinstance(question.plan, plans.NodeLookup):
+            found = decode_node_reply(data)
+            if found is None or found[1] > self._fresh_max:
+                return None
+            question.kept = KeptReply(data, found[1])
+            answer = self._direct.node(question.query, found[0])
+        else:
+            listed = decode_instances_reply(data)
+            if listed is None or listed[1] > self._fresh_max:
+                return None
+            question.kept = KeptReply(data, listed[1])
+            answer = self._direct.service(question.query, question.plan.service, listed[0])
+        question.is_direct = answer is not None  # a host name is likely to stay
+        return answer
 
     def _grown(self, question: _Question, size: int) -> None:
         question.bytes += size

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Protocol
@@ -34,7 +35,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.telemetry.net_meters import STALE_S, CacheHits, DNSMeter
-from pyconsul_agent.wire.dns import AAAA, SRV, UDP_BYTES, A, CannotPack, Message, Query, pack
+from pyconsul_agent.wire.dns import AAAA, SRV, UDP_BYTES, A, CannotPack, Message, Query, pack, parse_query
 from pyconsul_agent.wire.dns_trim import UDP_ANSWERS_MAX
 
 QUESTIONS_MAX = 4096
@@ -236,8 +237,12 @@ class PreparedReplies:
         self._draw = draw
         self._clock = clock
         self._stamp = Stamp()
-        self._entries: dict[bytes, _Entry] = {}
+        self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
+        self._asked_once: dict[bytes, bytes] = {}
+        """Whole replies after their id, by question; one becomes an entry when it is asked for again."""
+        self.unknown: Callable[[bytes], bytes | None] = lambda data: None
+        """May answer a datagram for which nothing is kept."""
         self._max_stale_s = -1.0
         self._secret = ""
         local.watch_catalog(self.clear)
@@ -264,9 +269,15 @@ class PreparedReplies:
         """Forget everything: the catalog or the configuration has changed."""
         self._stamp.valid = False
         self._stamp = Stamp()
+        self._asked_once.clear()
         if self._entries:
             self._entries.clear()
             self._bytes = 0
+
+    def is_current(self) -> bool:
+        """Whether a reply made in this turn of the loop may be kept, and does not count as stale."""
+        age = self._age_s()
+        return age is not None and age <= STALE_S and age <= self._max_stale_s and self._local.is_told_of(self._secret)
 
     def _is_fresh(self) -> bool:
         age = self._age_s()
@@ -276,7 +287,10 @@ class PreparedReplies:
         """The reply to a datagram; None when it must be made."""
         entry = self._entries.get(data[2:])
         if entry is None:
-            return None
+            if data[2:] not in self._asked_once:
+                return self.unknown(data)
+            self._promote(data)
+            return self.get(data)
         age = self._age_s()
         if age is None or age > self._max_stale_s:
             return None
@@ -292,6 +306,11 @@ class PreparedReplies:
         if age > STALE_S:
             self._meter.stale_hits.count += 1
         return whole
+
+    def _promote(self, data: bytes) -> None:
+        query = parse_query(data)
+        assert isinstance(query, Query), "it was answered before"
+        self.put(data, self._stamp, query, Fixed(self._asked_once.pop(data[2:]), None))
 
     def _prepare(self, entry: _Entry) -> Reply:
         def grown(size: int) -> None:
@@ -315,11 +334,18 @@ class PreparedReplies:
         self._entries[key] = entry
         self._make_room()
 
+    def put_whole(self, data: bytes, body: bytes) -> None:
+        """As `put` while `is_current`, for a reply that is always the same: cheap if the question never comes again."""
+        if len(self._asked_once) >= QUESTIONS_MAX:
+            self._asked_once.clear()
+        self._asked_once[data[2:]] = body
+        if len(body) > UDP_BYTES:
+            self._promote(data)  # entries are bounded in bytes too
+
     def _make_room(self) -> None:
         """Drop the oldest that were not used since they came or were passed over last."""
         while self._entries and (len(self._entries) > QUESTIONS_MAX or self._bytes > BYTES_MAX):
-            key, entry = next(iter(self._entries.items()))
-            del self._entries[key]
+            key, entry = self._entries.popitem(last=False)
             if entry.used and self._bytes <= BYTES_MAX:
                 entry.used = False
                 self._entries[key] = entry

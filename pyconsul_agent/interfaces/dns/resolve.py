@@ -14,7 +14,7 @@ from struct import Struct
 
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
-from pyconsul_agent.structs.catalog import Node, ServiceAddress
+from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
 from pyconsul_agent.wire.dns import AAAA, ANY, CNAME, NS, PTR, SOA, SRV, TXT, A, Record, text_data
 from pyconsul_agent.wire.gotypes import parse_duration
@@ -23,11 +23,14 @@ NODE_TYPES = frozenset({A, AAAA, ANY, TXT})
 ADDRESS_TYPES = frozenset({ANY, SRV, NS, TXT})
 """Types that take an address of either family; besides them A takes IPv4 and AAAA IPv6."""
 
+TYPE_BY_SIZE = {4: A, 16: AAAA}
+
 NAME_SERVERS_MAX = 3
 CHASED_WITHOUT_EDNS_MAX = 5
 ADDRESS_CACHE_MAX = 4096
 
 _UNFIT_FOR_DNS = re.compile(r"[^A-Za-z0-9\-]")
+_IPV4 = re.compile(r"\.".join(["(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[0-9])"] * 4))
 _SRV = Struct("!3H")
 _SOA = Struct("!5I")
 
@@ -41,6 +44,8 @@ Chased = Mapping[str, Sequence[Record]]
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
 def packed_address(address: str) -> bytes | None:
     """Octets of a numeric address, IPv4-mapped ones as IPv4; None for a host name."""
+    if _IPV4.fullmatch(address):
+        return bytes(map(int, address.split(".")))
     try:
         ip = ipaddress.ip_address(address)
     except ValueError:
@@ -55,7 +60,7 @@ def packed_address(address: str) -> bytes | None:
 
 def address_records(owner: str, packed: bytes, type_: int, ttl: int) -> list[Record]:
     """The address as A or AAAA record, if the type asked for takes it."""
-    own = A if len(packed) == 4 else AAAA
+    own = TYPE_BY_SIZE[len(packed)]
     return [Record(owner, own, ttl, (packed,))] if type_ == own or type_ in ADDRESS_TYPES else []
 
 
@@ -76,14 +81,18 @@ def _is_wan(datacenter: str, config: DNSConfig) -> bool:
 
 def node_address(node: Node, type_: int, datacenter: str, config: DNSConfig) -> str:
     """A node's address, translated."""
-    return _chosen(node.address, node.tagged_addresses or {}, type_, wan=_is_wan(datacenter, config))
+    if not node.tagged_addresses:
+        return node.address
+    return _chosen(node.address, node.tagged_addresses, type_, wan=_is_wan(datacenter, config))
 
 
 def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: DNSConfig) -> tuple[str, int]:
     """An instance's own address (may be empty) and port, translated."""
     service = row.service
     assert service is not None, "rows of Health.ServiceNodes have a service"
-    tagged: Mapping[str, ServiceAddress] = service.tagged_addresses or {}
+    tagged = service.tagged_addresses
+    if not tagged:
+        return service.address, service.port
     wan = _is_wan(datacenter, config)
     texts = {tag: entry.address for tag, entry in tagged.items()}
     port = tagged["wan"].port if wan and "wan" in tagged and tagged["wan"].port else service.port
@@ -145,7 +154,7 @@ def node_answer(node: Node, owner: str, type_: int, datacenter: str, config: DNS
     addresses = node_records(node, owner, type_, datacenter, config, chased) if type_ != TXT else []
     if type_ in (ANY, TXT):
         return Built([*addresses, *meta_records(node, owner, config.node_ttl_s)], [])
-    return Built(addresses, meta_records(node, owner, config.node_ttl_s) if config.node_meta_txt else [])
+    return Built(addresses, meta_records(node, owner, config.node_ttl_s) if config.node_meta_txt and node.meta else [])
 
 
 # --- services -------------------------------------------------------------------------------------------------------
@@ -155,8 +164,10 @@ def healthy(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[Che
     """Instances without a critical check, or with passing ones only."""
     kept: list[CheckServiceNode] = []
     for row in rows:
-        checks = row.checks or ()
-        if not any(check.status == "critical" or (only_passing and check.status != "passing") for check in checks):
+        for check in row.checks or ():
+            if check.status == "critical" or (only_passing and check.status != "passing"):
+                break
+        else:
             kept.append(row)
     return kept
 
@@ -208,7 +219,7 @@ def _aggregate(checks: Sequence[HealthCheck]) -> str:
     return worst
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Asked:
     """What every instance's records depend on. `name` is the question's, with its letter case."""
 
@@ -220,7 +231,7 @@ class Asked:
     config: DNSConfig
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Place:
     """Where an instance is: octets of an address with the name for it in SRV answers, or a host name."""
 
@@ -308,7 +319,7 @@ def _srv_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased) 
             built.additional += _beyond(place.target, asked, chased)
         else:
             built.additional += address_records(place.target, place.packed, SRV, asked.ttl)
-        if asked.config.node_meta_txt:
+        if asked.config.node_meta_txt and node.meta:
             built.additional += meta_records(node, _node_name(node, asked), asked.ttl)
     return built
 

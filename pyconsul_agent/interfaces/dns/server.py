@@ -1,7 +1,7 @@
 """DNS over UDP and TCP: reads queries, answers each in a task of its own with a deadline, and keeps every limit.
 
 Repeated questions over UDP are answered from a cache without a task (`prepared`), and so are plain reads
-(`plain_reads`). UDP replies leave from the address that the query came to.
+(`node_addresses`, `plain_reads`). UDP replies leave from the address that the query came to.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.direct import Rows
 from pyconsul_agent.interfaces.dns.finish import failure, finish, refusal
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
+from pyconsul_agent.interfaces.dns.node_addresses import NodeAddresses
 from pyconsul_agent.interfaces.dns.plain_reads import PlainQuestions, Send
 from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, PreparedReplies, source_of
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
-from pyconsul_agent.wire.dns import CannotPack, Query, parse_query
+from pyconsul_agent.wire.dns import CannotPack, Query, parse_query, parse_usual_query
 
 QUERIES_MAX = 2048
 """Queries in work at once; further ones get SERVFAIL at once."""
@@ -47,8 +49,8 @@ TCP_BUFFER_BYTES = 64 * 1024 + 2
 
 class DNSServer:
     """Answers on any number of addresses. `token_bytes` is the operating system's randomness, for recursion; `local`
-    is the catalog that stale reads are answered from without asking another process, if there is one; `cache` is used
-    when the configuration wants it.
+    is the catalog that stale reads are answered from without asking another process, if there is one, and `rows` reads
+    it; `cache` is used when the configuration wants it.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class DNSServer:
         cache: Cache | None = None,
         meter: DNSMeter | None = None,
         reads: Reads | None = None,
+        rows: Rows | None = None,
     ) -> None:
         self._net = net
         self._config = config
@@ -78,7 +81,11 @@ class DNSServer:
         )
         self._plain: PlainQuestions | None = None
         if reads is not None:
-            self._plain = PlainQuestions(reads, config, clock, random, log, meter, self._prepared, self._again)
+            self._plain = PlainQuestions(reads, rows, config, clock, random, log, meter, self._prepared, self._again)
+        self._nodes: NodeAddresses | None = None
+        if rows is not None and self._prepared is not None:
+            self._nodes = NodeAddresses(rows, self._prepared, clock, meter)
+            self._prepared.unknown = self._nodes.answer
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -99,6 +106,8 @@ class DNSServer:
             self._prepared.use(config)
         if self._plain is not None:
             self._plain.use(config)
+        if self._nodes is not None:
+            self._nodes.use(config)
 
     async def start(self, addresses: list[tuple[str, int]]) -> None:
         """Listen on UDP and TCP. Raises NetError when an address cannot be had; `stop` undoes what was done."""
@@ -131,7 +140,7 @@ class DNSServer:
         plain = self._plain if self._has_room else None
         if plain is not None and plain.take_known(data, from_, send):
             return
-        query = parse_query(data)
+        query = parse_usual_query(data) or parse_query(data)
         if plain is None or not isinstance(query, Query) or not plain.take(query, data, from_, send):
             self._in_task(query, data, from_, send)
 

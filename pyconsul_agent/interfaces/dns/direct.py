@@ -1,0 +1,128 @@
+"""From the rows of a node or a service straight to the bytes of a UDP reply.
+
+`lookup` and `finish` define every reply. Names, records and sizes follow the same functions here (`plan`, `resolve`,
+`finish`), without the coroutines, requests and messages between them. Host names, which must be followed, are left to
+`lookup`. `tests/sim/test_dns_direct.py` asks both ways and compares bytes and metrics.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Sequence
+from typing import Protocol
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.interfaces.dns import plan as plans
+from pyconsul_agent.interfaces.dns import resolve
+from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.finish import Instances, finish_udp
+from pyconsul_agent.interfaces.dns.plan import NodeLookup, ServiceLookup
+from pyconsul_agent.interfaces.dns.prepared import Fixed, order
+from pyconsul_agent.interfaces.dns.resolve import Asked, Built
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.structs.catalog import Node
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.wire.dns import AAAA, CNAME, NOERROR, NXDOMAIN, SRV, A, Query
+
+Answer = tuple[bytes, Instances | Fixed | None]
+"""A reply, and what further ones to the same question can be made of."""
+
+_USUAL_TYPES = frozenset({A, AAAA, SRV})
+
+
+class Rows(Protocol):
+    """A server's catalog as the owner of a secret sees it. None: this server may not answer at once."""
+
+    def node(self, name: str, secret: str, stale: bool) -> Sequence[Node] | None:
+        """The node of `Catalog.NodeServices`, or nothing."""
+
+    def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
+        """The rows of `Health.ServiceNodes`."""
+
+    def named(self, name: bytes, secret: str) -> Node | None:
+        """The node with this lower-case name, if it may be shown. The caller judges the catalog's age, and counts."""
+
+    def count_read(self) -> None:
+        """A question was answered from what `named` gave."""
+
+
+class DirectAnswers:
+    """For one configuration. Whatever answers raises CannotPack, and gives None if a host name must be followed."""
+
+    def __init__(self, config: DNSConfig, clock: Clock, draw: random.Random) -> None:
+        self._config = config
+        self._clock = clock
+        self._draw = draw
+        self._node_parents = node_parents(config)
+        self._service_parents = _parents("service", ServiceLookup("x", "", config.datacenter), config)
+
+    def plan(self, name: str, type_: int) -> plans.Plan:
+        """As `plan.plan`, which is spared for one label before `node` or `service`."""
+        label, _, parent = name.partition(".")
+        if type_ in _USUAL_TYPES and "\\" not in label:
+            if parent in self._node_parents:
+                return NodeLookup(label, self._config.datacenter)
+            if parent in self._service_parents:
+                return ServiceLookup(label, "", self._config.datacenter)
+        return plans.plan(name, type_, self._config)
+
+    def covers(self, plan: NodeLookup | ServiceLookup, type_: int) -> bool:
+        """Whether the answer is made of one node, or of the instances with a name and a tag, in this datacenter."""
+        if plan.datacenter != self._config.datacenter:
+            return False
+        if isinstance(plan, NodeLookup):
+            return type_ in resolve.NODE_TYPES
+        return bool(plan.service) and not (plan.connect or plan.ingress or plan.port)
+
+    def node(self, query: Query, node: Node | None) -> Answer | None:
+        """The answer to a question for a node."""
+        if node is None:
+            return self.negative(query, NXDOMAIN)
+        config = self._config
+        built = resolve.node_answer(node, query.name or ".", query.type, config.datacenter, config, {})
+        if built.answers and built.answers[0].type == CNAME:
+            return None
+        reply = finish_udp(query, NOERROR, built, (), config)
+        return reply, Fixed(reply[2:], None)
+
+    def service(self, query: Query, service: str, instances: Iterable[CheckServiceNode]) -> Answer | None:
+        """The answer to a question for a service, of its instances in the catalog's order."""
+        config = self._config
+        whole = [row for row in instances if row.node is not None and row.service is not None]
+        rows = resolve.healthy(whole, only_passing=config.only_passing)
+        if not rows:
+            return self.negative(query, NXDOMAIN)
+        ttl, naming = resolve.service_ttl(service, config), plans.under(self._zone(query), config)
+        asked = Asked(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
+        if resolve.hosts(rows, asked):
+            return None
+        built = resolve.service_answer([rows[place] for place in order(self._draw, len(rows), len(rows))], asked, {})
+        if not built.answers:
+            return self.negative(query, NOERROR)
+        return finish_udp(query, NOERROR, built, (), config), Instances(rows, asked)
+
+    def negative(self, query: Query, rcode: int) -> Answer:
+        """The answer with nothing but the SOA."""
+        soa = resolve.soa(self._zone(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
+        reply, numbers = finish_udp(query, rcode, Built([], []), (soa,), self._config), soa.data[-1]
+        assert isinstance(numbers, bytes), "an SOA ends with its numbers"
+        return reply, Fixed(reply[2:], numbers)
+
+    def _zone(self, query: Query) -> str:
+        config = self._config
+        return plans.zone_of((query.name or ".").lower(), config) if config.alt_domain else config.domain
+
+
+def node_parents(config: DNSConfig) -> frozenset[str]:
+    """The names below which every single label is a node of this datacenter."""
+    return _parents("node", NodeLookup("x", config.datacenter), config)
+
+
+def _parents(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:
+    """The names below which every single label is planned as `x` is in `expected`."""
+    domains = [domain for domain in (config.domain, config.alt_domain) if domain]
+    names = {f"{kind}.{datacenter}{domain}" for domain in domains for datacenter in ("", f"{config.datacenter}.")}
+    names -= {domain.partition(".")[2] for domain in domains}  # there, one label is the other domain
+    return frozenset(
+        name for name in names if all(plans.plan(f"x.{name}", type_, config) == expected for type_ in _USUAL_TYPES)
+    )

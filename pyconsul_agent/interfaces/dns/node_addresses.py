@@ -1,0 +1,89 @@
+"""The address of a node at a server, from the bytes of the question to those of the reply in one step.
+
+A catalog has far more nodes than services, so most questions that no prepared reply answers are these: type A or AAAA
+of `<label>.node[.<datacenter>].<domain>`, for a node with a numeric address. Such a reply has at most one answer and is
+never cut, and the question's name owns all its records. Everything else is left to `plain_reads`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from struct import Struct
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.interfaces.dns import resolve
+from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.direct import Rows, node_parents
+from pyconsul_agent.interfaces.dns.finish import COPIED, own_flags
+from pyconsul_agent.interfaces.dns.prepared import PreparedReplies
+from pyconsul_agent.telemetry.net_meters import DNSMeter
+from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, owned_record, text_data
+
+_QUERY = re.compile(
+    USUAL_HEADER
+    + rb"(.([\w-]{1,63})(\x04[^\0]{1,189}\0)\0[\x01\x1c]..)"  # the question: first label, parent, A or AAAA, class
+    + rb"(?:(\0\0\x29..)....(?:\0\0|\0\x0c\0\x0a\0\x08.{8}))?",  # OPT up to its size; no option but a client cookie
+    re.DOTALL,
+)
+_AFTER_ID = Struct("!5H")
+_OPT_END = bytes(6)
+
+
+class NodeAddresses:
+    """Answers only what `prepared` may keep, and leaves each reply there."""
+
+    def __init__(self, rows: Rows, prepared: PreparedReplies, clock: Clock, meter: DNSMeter) -> None:
+        self._rows = rows
+        self._prepared = prepared
+        self._now = clock.monotonic
+        self._meter = meter
+        self.use(DNSConfig())
+
+    def use(self, config: DNSConfig) -> None:
+        """Answer by another configuration."""
+        self._config = config
+        self._flags = own_flags(config)
+        is_usual = config.udp_answer_limit > 0 and not config.disable_compression
+        self._parents = _packed(node_parents(config) if is_usual else ())
+
+    def answer(self, data: bytes) -> bytes | None:
+        """The reply to a datagram, if it is such a question."""
+        found = _QUERY.fullmatch(data)
+        if found is None:
+            return None
+        question, label, parent, opt = found.groups()
+        if question[0] != len(label) or parent.lower() not in self._parents or (opt is not None) != data[11]:
+            return None
+        config, type_, began = self._config, question[-3], self._now()
+        node = self._rows.named(label.lower(), config.token)
+        if node is None or not self._prepared.is_current():
+            return None
+        address = resolve.packed_address(resolve.node_address(node, type_, config.datacenter, config))
+        if address is None:
+            return None
+        answers = type_ == resolve.TYPE_BY_SIZE[len(address)]
+        records = owned_record(type_, config.node_ttl_s, address) if answers else b""
+        additional = 0
+        if config.node_meta_txt and node.meta:
+            additional = len(node.meta)
+            try:
+                for key, value in node.meta.items():
+                    records += owned_record(TXT, config.node_ttl_s, *text_data(resolve.meta_text(key, value)))
+            except CannotPack:
+                return None  # the general way reports it
+        if opt is not None:
+            additional += 1
+            records += opt + _OPT_END
+        flags = self._flags | (data[2] << 8 | data[3]) & COPIED
+        body = _AFTER_ID.pack(flags, 1, answers, 0, additional) + question + records
+        self._prepared.put_whole(data, body)
+        self._rows.count_read()
+        self._meter.answered(self._now() - began, reverse=False)
+        return data[:2] + body
+
+
+def _packed(names: Iterable[str]) -> frozenset[bytes]:
+    """The wire form of those that need no escapes."""
+    plain = [name.encode().split(b".") for name in names if re.fullmatch(r"([a-z0-9_-]{1,63}\.)+", name)]
+    return frozenset(b"".join(b"%c%b" % (len(label), label) for label in labels) for labels in plain)

@@ -1,0 +1,153 @@
+"""The plain reads (`agent.plain_reads`) that DNS makes, answered from the rows: a node, the instances of a service.
+
+Implements `interfaces.dns.direct.Rows`. Rights and metrics are those of `Catalog.NodeServices` and
+`Health.ServiceNodes`; every refusal is left to these endpoints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.filters import visible
+from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.acl.visible import sees_instance
+from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.server.later_requests import refuse_unknown
+from pyconsul_agent.server.plain_reads import CALL_BYTES_MAX, CALLS_MAX, ServerReads
+from pyconsul_agent.server.request_limits import RequestLimiter
+from pyconsul_agent.state import catalog, health, node_index
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.catalog import Node, NodeService, NodeServices
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICES
+from pyconsul_agent.structs.requests import IndexedNodeServices, NodeSpecificRequest
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.catalog_reads import Options, encode_node_reply, node_call, split_node_call
+from pyconsul_agent.wire.plain_reads import NOT_BLOCKING, Answered, is_plain
+
+
+class CatalogRows:
+    """`reads` serves the calls that this does not."""
+
+    def __init__(
+        self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver, reads: ServerReads
+    ) -> None:
+        self._store = core.store
+        self._raft = core.raft
+        self._meter = core.meters.rpc
+        self._has_acls = core.config.acl is not None
+        self._has_node_indexes = core.config.presented.node_indexes
+        self._dispatcher = dispatcher
+        self._limiter = limiter
+        self._tokens = tokens
+        self._reads = reads
+        self._requests: dict[Options, NodeSpecificRequest] = {}
+        self._served: set[bytes] = set()
+        """Names of nodes that were asked for lately. Further calls go to `reads`, which keeps the encoded reply."""
+
+    def _rights(self, secret: str, stale: bool) -> Authorizer | None:
+        """Those of a caller who may be answered here and now."""
+        return self._rights_of(secret) if self._dispatcher.answers_reads(stale) else None
+
+    def _rights_of(self, secret: str) -> Authorizer | None:
+        if self._limiter.limits_reads:
+            return None
+        try:
+            who = self._tokens.at_once(secret)
+        except RPCError:
+            return None  # the general path refuses, and counts that
+        return None if who is None else who.authorizer
+
+    # --- for this agent -------------------------------------------------------------------------------------------
+
+    def node(self, name: str, secret: str, stale: bool) -> Sequence[Node] | None:
+        rights = self._rights(secret, stale)
+        if rights is None:
+            return None
+        store = self._store
+        node = store.tables.nodes.rows.get(fold(name)) or catalog.node_services(store, WatchSet(), name)[1]
+        self._meter.own_reads(1, False)
+        return () if node is None or (self._has_acls and not rights.node_read(node.node)) else (node,)
+
+    def named(self, name: bytes, secret: str) -> Node | None:
+        node = self._store.tables.nodes.rows.get(name)
+        if node is None or (rights := self._rights_of(secret)) is None:
+            return None
+        return node if not self._has_acls or rights.node_read(node.node) else None
+
+    def count_read(self) -> None:
+        self._meter.own_reads(1, False)
+
+    def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
+        rights = self._rights(secret, stale)
+        if rights is None:
+            return None
+        store, tags = self._store, (tag,) if tag else ()
+        named = store.tables.services.lookup("name", fold(service))
+        rows = [health.with_checks(store, row) for row in named if not tags or catalog.has_tags(row.service, tags)]
+        self._meter.looked_up("health.service", service, tags, old_tag=False, found=bool(rows))
+        self._meter.own_reads(1, False)
+        return [row for row in rows if sees_instance(rights, row)] if self._has_acls else rows
+
+    # --- for other agents -----------------------------------------------------------------------------------------
+
+    def serve(self, name: str, body: bytes, answered: Answered) -> None:
+        """As `ServerReads.serve`."""
+        reply = self._node_reply(body) if name == CATALOG_NODE_SERVICES.name else None
+        if reply is None:
+            self._reads.serve(name, body, answered)
+        else:
+            self._meter.network_reads(1, False)
+            answered(reply)
+
+    def _node_reply(self, body: bytes) -> bytes | None:
+        """The reply to the first call for a node, if its caller may see all of it."""
+        parts = split_node_call(body) if len(body) <= CALL_BYTES_MAX else None
+        if parts is None:
+            return None
+        options, name = parts
+        if not name or name in self._served:
+            return None
+        request = self._requests.get(options) or self._request(options, body)
+        rights = None if request is None else self._rights(request.token, request.allow_stale)
+        if rights is None or not self._raft.leader_address:
+            return None
+        if len(self._served) >= CALLS_MAX:
+            self._served.clear()
+        self._served.add(name)
+        store = self._store
+        index, node, services = catalog.node_services(store, WatchSet(), name.decode("utf-8", msgpack.TEXT_ERRORS))
+        if self._has_acls and node is not None and not _sees_all(rights, node, services):
+            return None
+        if self._has_node_indexes:
+            index = node_index.index_of(store, node, services) or index
+        return encode_node_reply(index or 1, node, services, self._reads.last_contact())
+
+    def _request(self, options: Options, body: bytes) -> NodeSpecificRequest | None:
+        """The request, if it asks for nothing but a node; it is kept for further calls with these options."""
+        if NOT_BLOCKING not in body:
+            return None
+        try:
+            request = msgpack.decode(NodeSpecificRequest, body)
+            nameless = msgpack.decode(NodeSpecificRequest, node_call(options, b""))
+            refuse_unknown(CATALOG_NODE_SERVICES, body)
+        except (DecodeError, RPCError):
+            return None
+        if nameless.node or not request.node:
+            return None  # what was split off is not the name
+        if request.filter or not is_plain(CATALOG_NODE_SERVICES, request, self._reads.datacenter):
+            return None
+        if len(self._requests) >= CALLS_MAX:
+            self._requests.clear()
+        self._requests[options] = request
+        return request
+
+
+def _sees_all(rights: Authorizer, node: Node, services: Sequence[NodeService]) -> bool:
+    found = NodeServices(node=node, services={service.id: service for service in services})
+    _, is_filtered = visible(IndexedNodeServices(node_services=found), rights)
+    return not is_filtered

@@ -1,0 +1,212 @@
+"""Names that are asked for the first time: the direct ways give the bytes and the metrics of the general way."""
+
+import asyncio
+import random
+from collections import Counter
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from pyconsul_agent.interfaces.dns import direct, lookup, prepared, resolve
+from pyconsul_agent.interfaces.dns.lookup import Lookups
+from pyconsul_agent.structs.requests import NodeSpecificRequest
+from pyconsul_agent.telemetry.registry import Series
+from pyconsul_agent.wire import dns, msgpack
+from testbed.acl_cluster import ROOT, rule
+from testbed.example_cluster import PLACES, example
+
+ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+SOME = rule("node_prefix", "", "read") + rule("node", "Big", "deny") + rule("node", "m2", "deny")
+SOME += rule("service_prefix", "", "read") + rule("service", "one", "deny")
+SECURED = {"acl": ACLS, "present_version": "1.16.4"}
+NODES = {
+    "Big": {"NodeMeta": {"a": "x" * 240, "b": "é" * 120, "rfc1035-c": "text"}},
+    "m1": {"NodeMeta": {"env": "a`b"}, "ID": "abcd1234-0000-0000-0000-000000000001"},
+    "m2": {"TaggedAddresses": {"lan_ipv4": "10.2.0.2", "wan": "192.0.2.1"}},
+    "both": {"TaggedAddresses": {"lan_ipv6": "2001:db8::2"}},
+    "six": {"Address": "2001:db8::6"},
+    "a.b": {},
+    "service": {},
+    "l" * 40: {},
+    "l" * 63: {},
+    "host": {"Address": "example.com"},
+    "unpackable": {"NodeMeta": {"a": "x" * 300}},
+}
+SERVICES = {"one": ["m1"], "few": ["Big", "m2", "both"], "many": list(NODES)[:9], "far": ["host"]}
+NAMES = [f"{name}.node" for name in (*NODES, "n1", "none", "abcd", r"a\.b", r"\001")]
+NAMES += [f"{name}.service" for name in (*SERVICES, *SERVICES, "none", "v1.many", "v9.few", "_few._tcp", "_._tcp")]
+NAMES += ["web.connect", "node", "ns", r"m1\.node"]
+SETTINGS = [
+    {}, {"node_ttl_s": 7, "service_ttl_s": {"f*": 9}, "only_passing": True, "alt_domain": "other."},
+    {"disable_compression": True}, {"udp_answer_limit": 0, "enable_truncate": True}, {"allow_stale": False},
+    {"udp_answer_limit": 20, "a_record_limit": 5, "node_meta_txt": False}, {"alt_domain": "m1.node.consul."},
+]  # fmt: skip
+OPTIONS = [b"", b"", b"\0\x0a\0\x08a cookie", b"\0\x08\0\x07\0\x01\x18\0\xc0\0\x02"]
+
+
+def question(name, type_=dns.A):
+    return dns.pack(dns.Message(7, dns.RD, (name, type_, dns.IN)))
+
+
+def any_question(draw, name):
+    name += draw.choice([".consul."] * 5 + [".dc1.consul.", ".dc1.consul.", ".other.", ".dc9.consul."])
+    if draw.random() < 0.4:
+        name = "".join(draw.choice([letter, letter.upper()]) for letter in name)
+    type_ = draw.choice([dns.A] * 4 + [dns.AAAA, dns.SRV] * 2 + [dns.ANY, dns.TXT, dns.MX])
+    opt = dns.Record(".", dns.OPT, draw.choice([0, 0x8000]), (draw.choice(OPTIONS),), draw.choice([0, 512, 1232]))
+    flags = draw.choice([0, dns.RD, dns.RD, dns.RD | dns.CD | dns.AD, dns.OPCODE_NOTIFY | dns.RD])
+    asked = (name, type_, draw.choice([dns.IN, dns.ANY]))
+    return dns.pack(dns.Message(draw.randrange(65536), flags, asked, additional=draw.choice([[], [opt]])))
+
+
+async def fill(site):
+    for number, (name, more) in enumerate(NODES.items()):
+        node = {"Node": name, "Address": f"10.1.0.{number}", **more}
+        await site.api.ok("PUT /v1/catalog/register", node)
+        for service in (service for service, nodes in SERVICES.items() if name in nodes):
+            row = {"Service": service, "Port": 80 + number, "Tags": [f"V{number % 2}"]}
+            row |= {"Weights": {"Passing": 5, "Warning": 2}, "Address": "10.5.0.1" * (number in (2, 6))}
+            row |= {"TaggedAddresses": {"lan_ipv4": {"Address": "10.6.0.1"}}} if number == 3 else {}
+            status = {2: "warning", 5: "critical"}.get(number, "passing")
+            check = {"CheckID": service, "ServiceID": service, "Status": status}
+            await site.api.ok("PUT /v1/catalog/register", node | {"Service": row, "Check": check})
+    await asyncio.sleep(1)
+
+
+async def ask(node, data):
+    """What the agent's socket would send; None for no reply."""
+    server, replies = node.agent._dns, []
+    if server._prepared is not None and (reply := server._prepared.get(data)) is not None:
+        return reply
+    server._datagram(data, ("192.0.2.7", 53), replies.append)
+    while server._tasks or (server._plain is not None and server._plain.in_work):
+        await asyncio.sleep(0.001)
+    return replies[0] if replies else None
+
+
+@pytest.fixture
+def counted(monkeypatch):
+    """How often each metric of queries and calls was added to, at any agent."""
+    found = Counter()
+
+    def add(series, value=1.0):
+        if any(part in series.key[0] for part in (".dns.", ".rpc.query", ".health.", ".acl.blocked")):
+            found[series.key] += 1
+
+    monkeypatch.setattr(Series, "add", add)
+    monkeypatch.setattr(Series, "add_ones", add)
+    return found
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("secured", [False, True])
+def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypatch):
+    draw, soa = random.Random(f"{place} {secured}"), resolve.soa
+    monkeypatch.setattr(resolve, "soa", lambda zone, config, now: soa(zone, config, 1))
+    for module in (direct, lookup):
+        monkeypatch.setattr(module, "order", lambda _, *counts: prepared.order(random.Random(5), *counts))
+
+    async def scenario(site):
+        tokens = [await site.api.token(SOME)] * 5 + ["", "unknown"] if secured else [""]
+        await fill(site)
+        node = site.place(place)
+        server, config, codes = node.agent._dns, node.agent._dns._config, Counter()
+        for settings in SETTINGS * 2:
+            server.reload(replace(config, token=draw.choice(tokens), **settings))
+            for data in {each[2:]: each for each in (any_question(draw, name) for name in NAMES)}.values():
+                with site.general_path(node):
+                    wanted = await ask(node, data)
+                assert await ask(node, data) == wanted, (data, settings)
+                codes[wanted and wanted[3] & 15] += 1
+        assert codes[dns.NOERROR] > 100 and codes[dns.NXDOMAIN] > 50
+
+    example(scenario, **(SECURED if secured else {}))
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_usual_questions_are_answered_without_the_handlers_and_counted_alike(place, counted):
+    async def scenario(site):
+        node = site.place(place)
+        await ask(node, question("n2.node.consul."))
+        for name in ("n1.node", "none.node", "web.service", "v9.web.service", "nothing"):
+            counted.clear()
+            with site.general_path(node):
+                await ask(node, question(f"{name}.consul."))
+            wanted = dict(counted)
+            counted.clear()
+            with patch.object(Lookups, "_rows", None), patch.object(Lookups, "_chase", None):
+                assert await ask(node, question(f"{name}.consul."))
+            assert wanted and counted == wanted
+
+    example(scenario)
+
+
+def test_the_address_of_a_node_follows_the_catalog_and_the_token_at_once():
+    async def scenario(site):
+        secret, data = await site.api.token(SOME), question("N1.node.consul.")
+        await site.api.ok("PUT /v1/agent/token/default", {"Token": secret})
+        at_once = site.leader.agent._dns._prepared.get
+        for number, times in enumerate((1, 3, 1)):
+            await site.api.ok("PUT /v1/catalog/register", {"Node": "n1", "Address": f"10.0.0.{number}"})
+            assert {at_once(data)[-4:] for _ in range(times)} == {bytes((10, 0, 0, number))}
+        await site.api.change(secret, "")
+        assert (await site.api.resolve(data)).rcode == dns.NXDOMAIN
+
+    example(scenario, acl=ACLS)
+
+
+@pytest.mark.parametrize("place", ["follower", "client before follower"])
+def test_an_old_catalog_is_counted_as_stale_and_one_too_old_is_not_used(place, counted):
+    async def scenario(site):
+        node = site.place(place)
+        await ask(node, question("none.node.consul."))
+        for other in site.site.cluster.servers:
+            site.site.world.network.cut(site.follower.ip, other.ip)
+        await asyncio.sleep(6)
+        for name in ("n1.node.consul.", "web.service.consul."):
+            assert (await site.at(node).resolve(question(name))).answers
+        assert [count for (name, _), count in counted.items() if name.endswith("stale_queries")] == [2]
+        await asyncio.sleep(3)
+        assert dns.parse_message(await ask(node, question("n2.node.consul."))).rcode == dns.SERVFAIL
+
+    example(scenario, dns_config={"max_stale": "8s"})
+
+
+@pytest.mark.parametrize("secured", [False, True])
+def test_the_first_call_for_a_node_gets_the_bytes_of_the_endpoint(secured):
+    async def scenario(site):
+        tokens = [ROOT, await site.api.token(SOME), "", "unknown"] if secured else [""]
+        await fill(site)
+        unusual = [{}, {"filter": "Port == 81"}, {"datacenter": "dc9"}, {"min_query_index": 1}]
+        for server in (site.leader.server, site.follower.server):
+            for options in ({"datacenter": "dc1", "token": token} | more for token in tokens for more in unusual):
+                server.rows._served.clear()
+                for name in (*NODES, "BIG", "abcd", "none", ""):
+                    body, replies = msgpack.encode(NodeSpecificRequest(node=name, allow_stale=True, **options)), []
+                    for way in (server.rows, server.reads):
+                        way.serve("Catalog.NodeServices", body, replies.append)
+                    assert repr(replies[0]) == repr(replies[1])
+            assert server.rows._requests
+
+    example(scenario, **(SECURED if secured else {}))
+
+
+def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_that():
+    async def scenario(site):
+        draw, read, answered = random.Random(1), 0, 0
+        for _ in range(10_000):
+            damaged = bytearray(any_question(draw, draw.choice(["n1.node", draw.choice(NAMES)])))
+            at = draw.randrange(len(damaged) + 1)
+            damaged[at : at + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
+            data = bytes(damaged)
+            if (query := dns.parse_usual_query(data)) is not None:
+                assert query == dns.parse_query(data)
+                read += 1
+            if (reply := site.leader.agent._dns._nodes.answer(data)) is not None:
+                with site.general_path(site.leader):
+                    assert reply == await ask(site.leader, data)
+                answered += 1
+        assert read > 500 and answered > 100
+
+    example(scenario)
