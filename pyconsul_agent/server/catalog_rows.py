@@ -38,6 +38,7 @@ class CatalogRows:
     ) -> None:
         self._store = core.store
         self._raft = core.raft
+        self._log = core.log.named("rpc")
         self._meter = core.meters.rpc
         self._has_acls = core.config.acl is not None
         self._has_node_indexes = core.config.presented.node_indexes
@@ -97,7 +98,12 @@ class CatalogRows:
 
     def serve(self, name: str, body: bytes, answered: Answered) -> None:
         """As `ServerReads.serve`."""
-        reply = self._node_reply(body) if name == CATALOG_NODE_SERVICES.name else None
+        reply = None
+        if name == CATALOG_NODE_SERVICES.name:
+            try:
+                reply = self._node_reply(body)
+            except Exception as error:  # the endpoint answers instead; the session must go on
+                self._log.error("RPC handler failed", method=name, error=f"{type(error).__name__}: {error}")
         if reply is None:
             self._reads.serve(name, body, answered)
         else:

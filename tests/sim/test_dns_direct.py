@@ -203,7 +203,7 @@ def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_th
             if (query := dns.parse_usual_query(data)) is not None:
                 assert query == dns.parse_query(data)
                 read += 1
-            if (reply := site.leader.agent._dns._nodes.answer(data)) is not None:
+            if (reply := site.leader.agent._dns._plain.own_address(data)) is not None:
                 with site.general_path(site.leader):
                     assert reply == await ask(site.leader, data)
                 answered += 1

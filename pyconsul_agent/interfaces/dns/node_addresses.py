@@ -1,8 +1,8 @@
-"""The address of a node at a server, from the bytes of the question to those of the reply in one step.
+"""The address of a node, from the bytes of the question to those of the reply in one step.
 
 A catalog has far more nodes than services, so most questions that no prepared reply answers are these: type A or AAAA
 of `<label>.node[.<datacenter>].<domain>`, for a node with a numeric address. Such a reply has at most one answer and is
-never cut, and the question's name owns all its records. Everything else is left to `plain_reads`.
+never cut, and the question's name owns all its records. Everything else is left to `direct`.
 """
 
 from __future__ import annotations
@@ -11,13 +11,11 @@ import re
 from collections.abc import Iterable
 from struct import Struct
 
-from pyconsul_agent.env.base import Clock
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.direct import Rows, node_parents
+from pyconsul_agent.interfaces.dns.direct import node_parents
 from pyconsul_agent.interfaces.dns.finish import COPIED, own_flags
-from pyconsul_agent.interfaces.dns.prepared import PreparedReplies
-from pyconsul_agent.telemetry.net_meters import DNSMeter
+from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, owned_record, text_data
 
 _QUERY = re.compile(
@@ -30,35 +28,33 @@ _AFTER_ID = Struct("!5H")
 _OPT_END = bytes(6)
 
 
+AddressQuestion = tuple[bytes, bytes, bytes | None]
+"""The node's name in lower case, the question section, and the beginning of the OPT record."""
+
+
 class NodeAddresses:
-    """Answers only what `prepared` may keep, and leaves each reply there."""
+    """For one configuration."""
 
-    def __init__(self, rows: Rows, prepared: PreparedReplies, clock: Clock, meter: DNSMeter) -> None:
-        self._rows = rows
-        self._prepared = prepared
-        self._now = clock.monotonic
-        self._meter = meter
-        self.use(DNSConfig())
-
-    def use(self, config: DNSConfig) -> None:
-        """Answer by another configuration."""
+    def __init__(self, config: DNSConfig) -> None:
         self._config = config
         self._flags = own_flags(config)
-        is_usual = config.udp_answer_limit > 0 and not config.disable_compression
+        is_usual = config.udp_answer_limit > 0 and not config.disable_compression and not config.use_cache
         self._parents = _packed(node_parents(config) if is_usual else ())
 
-    def answer(self, data: bytes) -> bytes | None:
-        """The reply to a datagram, if it is such a question."""
+    def question(self, data: bytes) -> AddressQuestion | None:
+        """What a datagram asks, if it is such a question."""
         found = _QUERY.fullmatch(data)
         if found is None:
             return None
         question, label, parent, opt = found.groups()
         if question[0] != len(label) or parent.lower() not in self._parents or (opt is not None) != data[11]:
             return None
-        config, type_, began = self._config, question[-3], self._now()
-        node = self._rows.named(label.lower(), config.token)
-        if node is None or not self._prepared.is_current():
-            return None
+        return label.lower(), question, opt
+
+    def reply(self, data: bytes, asked: AddressQuestion, node: Node) -> bytes | None:
+        """The reply to that datagram, after its id; None for a host name, or metadata that cannot be packed."""
+        _, question, opt = asked
+        config, type_ = self._config, question[-3]
         address = resolve.packed_address(resolve.node_address(node, type_, config.datacenter, config))
         if address is None:
             return None
@@ -76,11 +72,7 @@ class NodeAddresses:
             additional += 1
             records += opt + _OPT_END
         flags = self._flags | (data[2] << 8 | data[3]) & COPIED
-        body = _AFTER_ID.pack(flags, 1, answers, 0, additional) + question + records
-        self._prepared.put_whole(data, body)
-        self._rows.count_read()
-        self._meter.answered(self._now() - began, reverse=False)
-        return data[:2] + body
+        return _AFTER_ID.pack(flags, 1, answers, 0, additional) + question + records
 
 
 def _packed(names: Iterable[str]) -> frozenset[bytes]:

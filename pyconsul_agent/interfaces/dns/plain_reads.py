@@ -1,8 +1,8 @@
 """UDP questions for a service or a node as plain reads (`agent.plain_reads`).
 
 A server reads its own rows. Where the catalog is another agent's, each question is a call; while the replies are the
-same, the answer is put together as `prepared` does it. `direct` answers from rows that are fresh; errors, old replies,
-host names and the names of the mesh go through the handlers of `lookup`.
+same, the answer is put together as `prepared` does it. Fresh rows are answered from by `node_addresses` or else by
+`direct`; errors, old replies, host names and the names of the mesh go through the handlers of `lookup`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import Answer, DirectAnswers, Rows
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, finish
 from pyconsul_agent.interfaces.dns.lookup import Lookups
+from pyconsul_agent.interfaces.dns.node_addresses import AddressQuestion, NodeAddresses
 from pyconsul_agent.interfaces.dns.prepared import (
     BYTES_MAX,
     QUESTION_BYTES_MAX,
@@ -42,7 +43,7 @@ from pyconsul_agent.wire.catalog_reads import (
     node_call,
     split_node_call,
 )
-from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
+from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record, parse_query, parse_usual_query
 from pyconsul_agent.wire.plain_reads import KeptReply
 
 QUESTIONS_MAX = 1024
@@ -50,6 +51,7 @@ DECODED_FACTOR = 3
 """About how much more memory than a reply its decoded rows take."""
 
 Send = Callable[[bytes], None]
+CallOutcome = bytes | RPCError | None
 Lookup = plans.NodeLookup | plans.ServiceLookup
 
 
@@ -99,6 +101,7 @@ class PlainQuestions:
         self._general = general
         self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.stale)
         self._questions: dict[bytes, _Question] = {}
+        self._asked_once: set[bytes] = set()
         self._bytes = 0
         self.in_work = 0
         self.use(config)
@@ -107,14 +110,17 @@ class PlainQuestions:
         """Answer by another configuration."""
         self._config = self._lookups.config = config
         self._direct = DirectAnswers(config, self._clock, self._draw)
+        self._addresses = NodeAddresses(config)
         self._node_options: Options | None = None
         self._fresh_max = duration(min(config.max_stale_s, STALE_S))
         self._forget()
 
-    def take_known(self, data: bytes, from_: Address, send: Send) -> bool:
-        """Forward a question that came before, if it is one."""
+    def take_unparsed(self, data: bytes, from_: Address, send: Send) -> bool:
+        """Forward a question that came before or is for a node's address, if it is one."""
         question = self._questions.get(data[2:])
-        if question is None or not question.is_plain or not self._reads.forwards(self._config.allow_stale):
+        if question is None:
+            return self._forward_address(data, from_, send)
+        if not question.is_plain or not self._reads.forwards(self._config.allow_stale):
             return False
         self._forward(question, data, from_, send)
         return True
@@ -141,6 +147,54 @@ class PlainQuestions:
         self._meter.answered(self._clock.monotonic() - began, reverse=False)
         send(reply)
         return True
+
+    # --- the address of a node, asked for the first time ----------------------------------------------------------
+
+    def own_address(self, data: bytes) -> bytes | None:
+        """The reply from this server's catalog, if it is one that `prepared` may keep."""
+        asked, rows, prepared = self._addresses.question(data), self._rows, self._prepared
+        if asked is None or rows is None or prepared is None:
+            return None
+        began = self._clock.monotonic()
+        node = rows.named(asked[0], self._config.token)
+        if node is None or not prepared.is_current() or (body := self._addresses.reply(data, asked, node)) is None:
+            return None
+        prepared.put_whole(data, body)
+        rows.count_read()
+        self._meter.answered(self._clock.monotonic() - began, reverse=False)
+        return data[:2] + body
+
+    def _forward_address(self, data: bytes, from_: Address, send: Send) -> bool:
+        """Nothing but its bytes is kept of the question, until it comes again."""
+        if self._node_options is None or (key := data[2:]) in self._asked_once:
+            return False
+        asked = self._addresses.question(data)
+        if asked is None or not self._reads.forwards(self._config.allow_stale):
+            return False
+        if len(self._asked_once) >= QUESTIONS_MAX:
+            self._asked_once.clear()
+        self._asked_once.add(key)
+        answered = partial(self._address_answered, asked, data, from_, send, self._clock.monotonic())
+        self._reads.forward(CATALOG_NODE_SERVICES.name, node_call(self._node_options, asked[0]), answered)
+        self.in_work += 1
+        return True
+
+    def _address_answered(
+        self, asked: AddressQuestion, data: bytes, from_: Address, send: Send, began: float, outcome: CallOutcome
+    ) -> None:
+        found = decode_node_reply(outcome) if isinstance(outcome, bytes) else None
+        node = found[0] if found is not None and found[1] <= self._fresh_max else None
+        if node is not None and (body := self._addresses.reply(data, asked, node)) is not None:
+            self.in_work -= 1
+            self._meter.answered(self._clock.monotonic() - began, reverse=False)
+            send(data[:2] + body)
+            return
+        query = parse_usual_query(data) or parse_query(data)
+        plan = plans.NodeLookup(asked[0].decode(), self._config.datacenter)
+        assert isinstance(query, Query), "its form was checked"
+        question = _Question(query, plan, is_direct=True)
+        self._answered(question, data, from_, send, began, outcome)
+        self._bytes = max(0, self._bytes - question.bytes)  # it is not kept
 
     # --- at this agent --------------------------------------------------------------------------------------------
 
@@ -205,13 +259,7 @@ class PlainQuestions:
         self.in_work += 1
 
     def _answered(
-        self,
-        question: _Question,
-        data: bytes,
-        from_: Address,
-        send: Send,
-        began: float,
-        outcome: bytes | RPCError | None,
+        self, question: _Question, data: bytes, from_: Address, send: Send, began: float, outcome: CallOutcome
     ) -> None:
         self.in_work -= 1
         answer = self._repeated(question, outcome) if isinstance(outcome, bytes) else None

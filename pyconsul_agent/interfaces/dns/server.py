@@ -1,7 +1,7 @@
 """DNS over UDP and TCP: reads queries, answers each in a task of its own with a deadline, and keeps every limit.
 
 Repeated questions over UDP are answered from a cache without a task (`prepared`), and so are plain reads
-(`node_addresses`, `plain_reads`). UDP replies leave from the address that the query came to.
+(`plain_reads`). UDP replies leave from the address that the query came to.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import Rows
 from pyconsul_agent.interfaces.dns.finish import failure, finish, refusal
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
-from pyconsul_agent.interfaces.dns.node_addresses import NodeAddresses
 from pyconsul_agent.interfaces.dns.plain_reads import PlainQuestions, Send
 from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, PreparedReplies, source_of
 from pyconsul_agent.interfaces.dns.recursor import Recursor
@@ -82,10 +81,8 @@ class DNSServer:
         self._plain: PlainQuestions | None = None
         if reads is not None:
             self._plain = PlainQuestions(reads, rows, config, clock, random, log, meter, self._prepared, self._again)
-        self._nodes: NodeAddresses | None = None
-        if rows is not None and self._prepared is not None:
-            self._nodes = NodeAddresses(rows, self._prepared, clock, meter)
-            self._prepared.unknown = self._nodes.answer
+            if self._prepared is not None:
+                self._prepared.unknown = self._plain.own_address
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -106,8 +103,6 @@ class DNSServer:
             self._prepared.use(config)
         if self._plain is not None:
             self._plain.use(config)
-        if self._nodes is not None:
-            self._nodes.use(config)
 
     async def start(self, addresses: list[tuple[str, int]]) -> None:
         """Listen on UDP and TCP. Raises NetError when an address cannot be had; `stop` undoes what was done."""
@@ -138,7 +133,7 @@ class DNSServer:
     def _datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """One datagram; never waits."""
         plain = self._plain if self._has_room else None
-        if plain is not None and plain.take_known(data, from_, send):
+        if plain is not None and plain.take_unparsed(data, from_, send):
             return
         query = parse_usual_query(data) or parse_query(data)
         if plain is None or not isinstance(query, Query) or not plain.take(query, data, from_, send):
