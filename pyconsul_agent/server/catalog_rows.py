@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.filters import visible
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.acl.visible import sees_instance
 from pyconsul_agent.errors import DecodeError, RPCError
@@ -154,6 +153,8 @@ class CatalogRows:
 
 
 def _sees_all(rights: Authorizer, node: Node, services: Sequence[NodeService]) -> bool:
+    from pyconsul_agent.acl.filters import visible  # agents without ACLs never load it
+
     found = NodeServices(node=node, services={service.id: service for service in services})
     _, is_filtered = visible(IndexedNodeServices(node_services=found), rights)
     return not is_filtered
