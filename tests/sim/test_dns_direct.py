@@ -210,3 +210,16 @@ def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_th
         assert read > 500 and answered > 100
 
     example(scenario)
+
+
+def test_the_streams_of_a_burst_stay_open_for_a_moment_only():
+    async def scenario(site):
+        node = site.place("client before leader")
+        await ask(node, question("n1.node.consul."))
+        await asyncio.gather(*(ask(node, question(f"x{number}.node.consul.")) for number in range(100)))
+        sessions = node.agent.delegate.reads._pool._sessions.values()
+        assert max(len(session._idle) for session in sessions) == 100
+        await asyncio.sleep(3)
+        assert max(len(session._idle) for session in sessions) == 32
+
+    example(scenario)

@@ -13,6 +13,9 @@ from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader
 
 IN_FLIGHT_PER_SERVER_MAX = 8192
+BURST_STREAMS_MAX = 256
+BURST_S = 2.0
+"""Calls without a task end in batches, and opening a stream costs more than such a call: so many stay for so long."""
 
 Done = Callable[[bytes | RPCError], None]
 Failure = TimeoutError | ConnectionLost | DecodeError
@@ -35,6 +38,7 @@ class ServerSession:
         self._timer: asyncio.TimerHandle | None = None
         """One for all calls without a task; it is left running when they are answered."""
         self._timer_due = 0.0
+        self._burst_end: asyncio.TimerHandle | None = None
 
     @property
     def usable(self) -> bool:
@@ -44,8 +48,9 @@ class ServerSession:
     def abort(self) -> None:
         """Cut the connection; calls in flight fail."""
         self.connection.abort()
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._burst_end):
+            if timer is not None:
+                timer.cancel()
 
     # --- in a task ------------------------------------------------------------------------------------------------
 
@@ -80,7 +85,7 @@ class ServerSession:
         finally:
             if answer is None:
                 stream.reset()
-        self._release(stream, answer[0].error)
+        self._release(stream, answer[0].error, self._idle_streams_max)
         return answer
 
     # --- by callback ----------------------------------------------------------------------------------------------
@@ -106,7 +111,9 @@ class ServerSession:
         """A call has its whole answer."""
         call.stream.tap = None
         del self._deadlines[call]
-        self._release(call.stream, error)
+        self._release(call.stream, error, BURST_STREAMS_MAX)
+        if self._burst_end is None and len(self._idle) > self._idle_streams_max:
+            self._burst_end = self._loop.call_later(BURST_S, self._end_burst)
         self._call_over()
         call.done(RPCError(netrpc.call_failed(error)) if error else body)
 
@@ -118,6 +125,11 @@ class ServerSession:
         call.stream.reset()
         self._call_over()
         call.done(error)
+
+    def _end_burst(self) -> None:
+        self._burst_end = None
+        while len(self._idle) > self._idle_streams_max:
+            self._idle.pop(0).finish()
 
     def _arm(self, deadline: float) -> None:
         if self._timer is not None:
@@ -142,9 +154,9 @@ class ServerSession:
             stream.finish()
         return None
 
-    def _release(self, stream: MuxStream, error: str) -> None:
+    def _release(self, stream: MuxStream, error: str, idle_max: int) -> None:
         # compat: a stream that carried an error is closed although it is sound; so the original does.
-        if error or len(self._idle) >= self._idle_streams_max or not stream.idle:
+        if error or len(self._idle) >= idle_max or not stream.idle:
             stream.finish()
         else:
             self._idle.append(stream)
