@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.errors import ConsulError, DecodeError, RPCError
-from pyconsul_agent.fsm.unknown import ForeignEntry, NotApplied, read, type_name
+from pyconsul_agent.fsm.unknown import ForeignEntry, NotApplied, OfPeer, read, type_name
 from pyconsul_agent.state import (
     config_entry,
     coordinate,
@@ -53,7 +53,9 @@ from pyconsul_agent.wire.msgpack import decode, unpack
 ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("ACL"))
 LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
 """Of Consul after 1.10: cluster peering, resources, and numbers that only snapshots use."""
-NO_OPERATION = LATER | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
+KEPT = frozenset(kind for kind in LATER if kind.name.startswith(("PEERING", "RESOURCE")))
+"""Their rows are kept for snapshots, and not served."""
+NO_OPERATION = (LATER - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
 """Known commands that are not implemented here, or by nobody. Only a note of them remains."""
 
 
@@ -260,15 +262,35 @@ def _manual_virtual_ips(txn: Txn, body: bytes) -> bool:
     return virtual_ip.set_manual(txn, read(txn, ServiceVirtualIP, body))
 
 
+def _kept(kind: int) -> Handler:
+    def handler(txn: Txn, body: bytes) -> None:
+        from pyconsul_agent.fsm.kept import commands
+
+        commands.apply(txn, kind, body)
+
+    return handler
+
+
+def _local_or_imported(kind: int, local: Handler) -> Handler:
+    def handler(txn: Txn, body: bytes) -> Any:
+        try:
+            return local(txn, body)
+        except OfPeer:
+            txn.undo()  # notes of unknown fields, which an imported row keeps
+            return _kept(kind)(txn, body)
+
+    return handler
+
+
 HANDLERS: dict[int, Handler] = {
-    CommandType.REGISTER: _register,
-    CommandType.DEREGISTER: _deregister,
+    CommandType.REGISTER: _local_or_imported(CommandType.REGISTER, _register),
+    CommandType.DEREGISTER: _local_or_imported(CommandType.DEREGISTER, _deregister),
     CommandType.KVS: _kvs,
     CommandType.SESSION: _session,
     CommandType.TOMBSTONE: _tombstone,
     CommandType.COORDINATES: _coordinates,
     CommandType.PREPARED_QUERY: _prepared_query,
-    CommandType.TXN: _txn,
+    CommandType.TXN: _local_or_imported(CommandType.TXN, _txn),
     CommandType.AUTOPILOT: _autopilot,
     CommandType.INTENTION: _intention,
     CommandType.CONNECT_CA: _connect_ca,
@@ -277,7 +299,9 @@ HANDLERS: dict[int, Handler] = {
     CommandType.FEDERATION_STATE: _federation_state,
     CommandType.SYSTEM_METADATA: _system_metadata,
     CommandType.UPDATE_VIRTUAL_IP: _manual_virtual_ips,
-} | {kind: _acl(kind) for kind in sorted(ACL_COMMANDS)}
+    **{kind: _kept(kind) for kind in sorted(KEPT)},
+    **{kind: _acl(kind) for kind in sorted(ACL_COMMANDS)},
+}
 
 
 def _not_implemented(kind: int) -> Handler:
@@ -309,7 +333,8 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     """Apply one command in `txn` and end it; returns the result or, as a value, the error."""
     try:
         result = handler(txn, body)
-    except NotApplied as error:  # raised before anything is written
+    except NotApplied as error:
+        txn.undo()
         losses.note(txn, str(error))
         result = error
     except (RPCError, DecodeError) as error:

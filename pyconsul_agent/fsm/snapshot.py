@@ -1,7 +1,7 @@
 """The state as a stream of typed records, and back: what raft snapshots and `consul snapshot save` carry.
 
 The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Those
-of cluster peering and resources are carried through unread. What stands behind which gateway is in no record: it
+of cluster peering and resources are only kept (`fsm.kept`). What stands behind which gateway is in no record: it
 follows from the others, and is worked out when all have been read.
 """
 
@@ -16,7 +16,7 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
-from pyconsul_agent.fsm.unknown import IMPORTED, ForeignEntry, type_name
+from pyconsul_agent.fsm.unknown import ForeignEntry, type_name
 from pyconsul_agent.state import config_entry, gateway, losses, node_index, virtual_ip
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
@@ -254,13 +254,20 @@ class _Loader:
 
             snapshot_rows.take(self.tables, kind, value, self._build)
         elif kind in OPAQUE:
-            self._keep(kind, value, f"records of {type_name(kind)}")
+            self._keep(kind, value)
         else:
             raise DecodeError(f"Unrecognized msg type: {kind}")
 
-    def _keep(self, kind: int, value: Any, what: str) -> None:
-        self._kept[kind] += 1
-        self.tables.opaque.put(b"%d %010d" % (kind, self._kept[kind]), OpaqueRecord(kind, pack(value), what))
+    def _keep(self, kind: int, value: Any) -> None:
+        from pyconsul_agent.fsm.kept import commands
+
+        try:
+            key, row = commands.record(kind, value)
+        except DecodeError:  # no command will find it
+            self._kept[kind] += 1
+            key = b"%d %010d" % (kind, self._kept[kind])
+            row = OpaqueRecord(kind, pack(value), f"unreadable records of {type_name(kind)}")
+        self.tables.opaque.put(key, row)
 
     def _build(self, form: type[T], value: Any) -> T:
         self._lost.update(unknown_fields(form, value))
@@ -335,7 +342,7 @@ class _Loader:
 
     def _registration(self, value: Any) -> None:
         if type(value) is dict and value.get(b"PeerName"):
-            self._keep(CommandType.REGISTER, value, IMPORTED)
+            self._keep(CommandType.REGISTER, value)
             return
         request = self._build(RegisterRequest, value)
         name = request.node

@@ -29,13 +29,17 @@ class NotApplied(RPCError):
     """A command is passed over whole; the text names what it is about."""
 
 
+class OfPeer(NotApplied):
+    """A command names a cluster peer, so it is not about the local catalog."""
+
+
 def read(txn: Txn, form: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
     value = unpack(body)
     request = build(form, value)
     for name in unknown_fields(form, value):
         if name.endswith(".PeerName"):  # without it, the command would change a local node of the same name
-            raise NotApplied(IMPORTED)
+            raise OfPeer(IMPORTED)
         losses.note(txn, f"field {name}")
     return request
 

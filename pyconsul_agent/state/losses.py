@@ -26,5 +26,5 @@ def findings(store: Store) -> list[str]:
         f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(PREFIX)}"
         for key in index.keys(PREFIX.encode())
     ]
-    kept = sorted({row.what for row in store.tables.opaque.rows.values()})[:NOTES_MAX]
+    kept = [what.decode(errors="replace") for what in store.tables.opaque.index_keys("what")][:NOTES_MAX]
     return lost + [f"kept for snapshots, without effect here: {what}" for what in kept]

@@ -135,7 +135,8 @@ def _touch_services_of(txn: Txn, node: str) -> None:
         txn.raise_index(service_index(row.service.service), kind_index(row.service.kind))
 
 
-def _stored_form(service: NodeService) -> NodeService:
+def stored_form(service: NodeService) -> NodeService:
+    """An instance with valid weights, and without what only its agent knows."""
     weights = service.weights
     if weights is None or weight_problem(weights):
         weights = Weights(passing=1, warning=1)
@@ -158,7 +159,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     problem = meta_problem(service.meta, allow_reserved=True)
     if problem:
         raise RPCError(f"Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
-    row = virtual_ip.with_addresses(txn, _stored_form(service))
+    row = virtual_ip.with_addresses(txn, stored_form(service))
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
     gateway.service_registered(txn, node, service, existing.service if existing is not None else None)

@@ -63,12 +63,14 @@ class Tombstone:
 
 @record
 class OpaqueRecord:
-    """A snapshot record of a kind that this server carries but does not read: type byte and msgpack value."""
+    """A snapshot record of a kind that this server carries but does not serve: type byte and msgpack value."""
 
     kind: int
     body: bytes
     what: str
     """For operators."""
+    aliases: tuple[bytes, ...] = ()
+    """What commands may find it by, beside its key."""
 
 
 def uuid_key(text: str) -> bytes:
@@ -249,7 +251,9 @@ class Tables:
         self.federation_states: Table[FederationState] = Table("federation-states")
         self.virtual_ips: Table[ServiceVirtualIP] = Table("service-virtual-ips")
         self.free_virtual_ips: Table[FreeVirtualIP] = Table("free-virtual-ips")
-        self.opaque: Table[OpaqueRecord] = Table("opaque")
+        self.opaque: Table[OpaqueRecord] = Table(
+            "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (raw(row.what),)}
+        )
 
     def all(self) -> list[Table[Any]]:
         """Every table, the index table first."""
@@ -453,9 +457,14 @@ class Txn:
 
     def abort(self) -> None:
         """Undo everything; nobody is woken."""
+        self.undo()
+        self.store._closed()
+
+    def undo(self) -> None:
+        """Take back what was written so far, and go on."""
         for table, key, old in reversed(self._undo):
             if old is None:
                 table.remove(key)
             else:
                 table.put(key, old)
-        self.store._closed()
+        self._undo, self._touched, self._delays = [], set(), []

@@ -38,9 +38,9 @@ def row_key(name: str, peer: str = "") -> bytes:
     return join(fold(peer), fold(name))
 
 
-def address_of(tables: Tables, name: str) -> str:
+def address_of(tables: Tables, name: str, peer: str = "") -> str:
     """The virtual IP of a service; empty if it has none."""
-    row = tables.virtual_ips.get(row_key(name))
+    row = tables.virtual_ips.get(row_key(name, peer))
     return "" if row is None else ".".join(map(str, (NETWORK | _offset(row.ip)).to_bytes(4)))
 
 
@@ -48,13 +48,19 @@ def _offset(ip: bytes) -> int:
     return int.from_bytes(ip[-4:])
 
 
-def _assign(txn: Txn, name: str) -> str:
-    if txn.tables.virtual_ips.get(row_key(name)) is None:
-        service = PeeredServiceName(service_name=ServiceName(name=name))
+def _raise_indexes(txn: Txn, peer: str) -> None:
+    txn.raise_index(TABLE)
+    if peer:
+        txn.raise_index(f"{TABLE}.imported")
+
+
+def _assign(txn: Txn, name: str, peer: str = "") -> str:
+    if txn.tables.virtual_ips.get(row_key(name, peer)) is None:
+        service = PeeredServiceName(service_name=ServiceName(name=name), peer=peer)
         row = ServiceVirtualIP(service=service, ip=_next(txn), create_index=txn.index, modify_index=txn.index)
-        txn.put(txn.tables.virtual_ips, row_key(name), row)
-        txn.raise_index(TABLE)
-    return address_of(txn.tables, name)
+        txn.put(txn.tables.virtual_ips, row_key(name, peer), row)
+        _raise_indexes(txn, peer)
+    return address_of(txn.tables, name, peer)
 
 
 def _next(txn: Txn) -> bytes:
@@ -70,14 +76,15 @@ def _next(txn: Txn) -> bytes:
     return ip
 
 
-def release(txn: Txn, name: str, *, gateway: str = "") -> None:
+def release(txn: Txn, name: str, *, gateway: str = "", peer: str = "") -> None:
     """Take the address back unless an instance, an entry or a terminating gateway other than `gateway` holds it.
 
-    compat: a proxy does not hold the address of its destination.
+    With `peer`, the caller has deleted its last instance. compat: local entries and gateways hold that address too, and
+    a proxy does not hold the address of its destination.
     """
     tables, key = txn.tables, fold(name)
-    row = tables.virtual_ips.get(row_key(name))
-    if row is None or not enabled_at(tables, VIRTUAL_IPS) or tables.services.first("name", key):
+    row = tables.virtual_ips.get(row_key(name, peer))
+    if row is None or not enabled_at(tables, VIRTUAL_IPS) or (not peer and tables.services.first("name", key)):
         return
     if any(tables.config_entries.get(join(fold(kind), key)) for kind in ENTRY_KINDS):
         return
@@ -86,19 +93,19 @@ def release(txn: Txn, name: str, *, gateway: str = "") -> None:
         for link in tables.gateway_services.lookup("service", key)
     ):
         return
-    txn.delete(tables.virtual_ips, row_key(name))
+    txn.delete(tables.virtual_ips, row_key(name, peer))
     txn.put(tables.free_virtual_ips, RELEASED, FreeVirtualIP(ip=row.ip))
-    txn.raise_index(TABLE)
+    _raise_indexes(txn, peer)
 
 
-def with_addresses(txn: Txn, service: NodeService) -> NodeService:
+def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeService:
     """An instance that is being registered, with the virtual IPs that lead to it. Raises RPCError."""
     added: dict[str, ServiceAddress] = {}
     is_proxy = service.kind == CONNECT_PROXY
     name = service.proxy.destination_service_name if is_proxy else service.service
     if (is_proxy or service.connect.native) and name and enabled_at(txn.tables, VIRTUAL_IPS):
-        added[VIRTUAL_TAG] = ServiceAddress(address=_assign(txn, name), port=service.port)
-    if service.kind == kinds.TERMINATING_GATEWAY and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
+        added[VIRTUAL_TAG] = ServiceAddress(address=_assign(txn, name, peer), port=service.port)
+    if service.kind == kinds.TERMINATING_GATEWAY and not peer and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
         added |= _behind(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
     return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **added}) if added else service
 
@@ -148,5 +155,5 @@ def set_manual(txn: Txn, asked: ServiceVirtualIP) -> bool:
             left = tuple(ip for ip in row.manual_ips or () if ip not in taken)
             txn.put(table, other, replace(row, manual_ips=left or None, modify_index=txn.index))
     txn.put(table, key, replace(table.rows[key], manual_ips=asked.manual_ips, modify_index=txn.index))
-    txn.raise_index(TABLE)
+    _raise_indexes(txn, asked.service.peer)
     return True

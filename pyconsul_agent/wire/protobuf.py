@@ -110,6 +110,11 @@ def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int,
         yield number, kind, value
 
 
+def fields_of(data: bytes) -> list[tuple[int, int, Any]]:
+    """(number, wire type, value) of each field of one message, without a schema. Raises DecodeError."""
+    return list(_fields(data, Budget(), 0))
+
+
 # --- fields ---------------------------------------------------------------------------------------------------
 
 

@@ -55,10 +55,11 @@ def test_notes_of_what_a_snapshot_loses_are_bounded():
 def test_the_node_of_a_cluster_peer_is_not_taken_for_the_local_one_of_its_name():
     imported = {"Node": "n", "Address": "far", "PeerName": "east"}
     state = Follower(snapshot=stream((0, {"Node": "n", "Address": "near"}), (0, imported), (42, "r"), (35, "p")))
-    for kind in (0, 1):
-        assert "cluster peers" in str(state.apply(kind, imported))
-    assert [node.address for node in state.store.tables.nodes.scan()] == ["near"]
     assert state.records(0, 35, 42)[1:] == [unpack(pack(imported)), b"p", b"r"]
+    for kind in (0, 1):
+        assert state.apply(kind, imported) is None
+        assert [node.address for node in state.store.tables.nodes.scan()] == ["near"]
+    assert state.records(0, 35, 42)[1:] == [b"p", b"r"]
 
 
 def test_an_entry_of_an_unknown_kind_follows_its_writes_into_snapshots():

@@ -98,6 +98,7 @@ FOLDERS: dict[str, set[str]] = {
     "api.connect": {"api"},
     "cli.commands": {"cli"},
     "cli.commands.acl": {"cli"},
+    "fsm.kept": {"fsm"},
     "interfaces.dns": set(),
     "interfaces.http": {"interfaces.http.server"},
     "interfaces.http.acl": {"interfaces.http", "interfaces.http.server"},

@@ -36,8 +36,11 @@ class Follower:
             self.apply(CommandType.SYSTEM_METADATA, {"Op": "upsert", "Entry": {"Key": feature, "Value": "true"}})
 
     def apply(self, kind, value):
+        return self.apply_bytes(kind, pack(value))
+
+    def apply_bytes(self, kind, body):
         self.index += 1
-        result = self.fsm.apply(LogEntry(index=self.index, type=0, data=bytes([kind]) + pack(value)))
+        result = self.fsm.apply(LogEntry(index=self.index, type=0, data=bytes([kind]) + body))
         assert machine(written(self.fsm)).state_digest() == self.fsm.state_digest()
         return result
 

@@ -1,0 +1,57 @@
+"""Rows that are protobuf messages. Their snapshot record is the message as one msgpack string."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from pyconsul_agent.state.store import OpaqueRecord, Txn
+from pyconsul_agent.state.table import join
+from pyconsul_agent.wire.msgpack import pack, unpack
+from pyconsul_agent.wire.raw_message import RawMessage
+
+
+def opaque_key(kind: int, *parts: bytes) -> bytes:
+    """Key or alias in the table `opaque`. It begins with the separator, unlike those of config entries."""
+    return join(b"", b"%d" % kind, *parts)
+
+
+@dataclass(frozen=True, slots=True)
+class MessageTable:
+    """One of Consul's tables."""
+
+    kind: int
+    what: str
+    key_of: Callable[[RawMessage], bytes]
+    aliases_of: Callable[[RawMessage], Iterable[bytes]] = lambda _: ()
+    index: str = ""
+    """Its entry in the index table, if it has one."""
+
+    def record(self, row: RawMessage) -> tuple[bytes, OpaqueRecord]:
+        """A row as it is stored, with its key. Raises DecodeError."""
+        aliases = tuple(opaque_key(self.kind, alias) for alias in self.aliases_of(row))
+        return opaque_key(self.kind, self.key_of(row)), OpaqueRecord(self.kind, pack(row.data), self.what, aliases)
+
+    def get(self, txn: Txn, key: bytes) -> RawMessage | None:
+        """The row with this key."""
+        return _message(txn.tables.opaque.get(opaque_key(self.kind, key)))
+
+    def find(self, txn: Txn, alias: bytes) -> RawMessage | None:
+        """A row with this alias."""
+        return _message(txn.tables.opaque.first("alias", opaque_key(self.kind, alias)))
+
+    def put(self, txn: Txn, row: RawMessage) -> None:
+        """Insert or replace a row."""
+        txn.put(txn.tables.opaque, *self.record(row))
+        if self.index:
+            txn.set_index(self.index)
+
+    def delete(self, txn: Txn, key: bytes) -> None:
+        """Delete a row, if it is there."""
+        if self.index and self.get(txn, key):
+            txn.set_index(self.index)
+        txn.delete(txn.tables.opaque, opaque_key(self.kind, key))
+
+
+def _message(record: OpaqueRecord | None) -> RawMessage | None:
+    return None if record is None else RawMessage(unpack(record.body))

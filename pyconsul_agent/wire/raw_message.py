@@ -1,0 +1,68 @@
+"""A protobuf message without a schema: some fields are read or replaced by number, all others stay as they came."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire.protobuf import BYTES, FIXED64, VARINT, bytes_field, fields_of, number_field, varint
+
+
+class RawMessage:
+    """Immutable. A missing field has its zero value. The constructor and every reader raise DecodeError."""
+
+    def __init__(self, data: bytes = b"") -> None:
+        self.data = data
+        self._fields = fields_of(data)
+        self.numbers = frozenset(number for number, _, _ in self._fields)
+
+    def only(self, *known: int) -> RawMessage:
+        """The message itself, which must have no other fields than these."""
+        if unknown := self.numbers.difference(known):
+            raise DecodeError(f"unknown protobuf field {min(unknown)}")
+        return self
+
+    def _values(self, number: int, wire_type: int) -> list[Any]:
+        if any(at == number and kind != wire_type for at, kind, _ in self._fields):
+            raise DecodeError(f"protobuf field {number} does not have wire type {wire_type}")
+        return [value for at, _, value in self._fields if at == number]
+
+    def integer(self, number: int) -> int:
+        """A varint."""
+        return int([0, *self._values(number, VARINT)][-1])
+
+    def texts(self, number: int) -> list[str]:
+        """Repeated strings."""
+        return [each.decode("utf-8", "surrogateescape") for each in self._values(number, BYTES)]
+
+    def text(self, number: int) -> str:
+        """A string."""
+        return ["", *self.texts(number)][-1]
+
+    def message(self, number: int) -> RawMessage:
+        """A message inside."""
+        return RawMessage(b"".join(self._values(number, BYTES)))
+
+    def replace(self, changes: Mapping[int, int | str | list[str] | RawMessage | None]) -> RawMessage:
+        """A copy with these fields set, in order of their numbers. None or a zero value removes a field."""
+        parts = [(number, _field(number, kind, value)) for number, kind, value in self._fields if number not in changes]
+        for number, value in changes.items():
+            if not value:
+                continue
+            if isinstance(value, RawMessage):
+                parts.append((number, bytes_field(number, value.data)))
+            elif isinstance(value, int):
+                parts.append((number, number_field(number, value)))
+            else:
+                texts = [value] if isinstance(value, str) else value
+                parts += [(number, bytes_field(number, each.encode("utf-8", "surrogateescape"))) for each in texts]
+        return RawMessage(b"".join(data for _, data in sorted(parts, key=lambda part: part[0])))
+
+
+def _field(number: int, kind: int, value: Any) -> bytes:
+    if kind == BYTES:
+        return bytes_field(number, value)
+    if kind == VARINT:
+        return number_field(number, value)
+    return varint(number << 3 | kind) + int(value).to_bytes(8 if kind == FIXED64 else 4, "little")
