@@ -140,7 +140,7 @@ def delete(txn: Txn, kind: str, name: str) -> None:
     txn.delete(txn.tables.config_entries, row_key)
     txn.delete(txn.tables.opaque, row_key)
     txn.set_index(CONFIG_ENTRIES)
-    if kind in virtual_ip.ENTRY_KINDS and WILDCARD not in name:
+    if virtual_ip.entry_has_address(kind, name):
         virtual_ip.release(txn, name)
 
 

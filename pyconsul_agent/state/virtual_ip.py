@@ -118,10 +118,15 @@ def _behind(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddre
     return {f"{VIRTUAL_TAG}:{name}": ServiceAddress(address=_assign(txn, name)) for name in _linked(entry)}
 
 
+def entry_has_address(kind: str, name: str) -> bool:
+    """Whether such a config entry gives its service an address."""
+    return kind in ENTRY_KINDS and bool(name) and not (kind == kinds.SERVICE_INTENTIONS and kinds.WILDCARD in name)
+
+
 def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntry | None) -> None:
     """A config entry is about to replace `existing`. Raises RPCError."""
     name = kinds.name_of(entry)
-    if kinds.kind_of(entry) in ENTRY_KINDS and kinds.WILDCARD not in name and enabled_at(txn.tables, VIRTUAL_IPS):
+    if entry_has_address(kinds.kind_of(entry), name) and enabled_at(txn.tables, VIRTUAL_IPS):
         _assign(txn, name)
     if not isinstance(entry, TerminatingGatewayConfigEntry) or not enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
         return

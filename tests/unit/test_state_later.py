@@ -110,6 +110,13 @@ def test_a_config_entry_gives_an_address_and_holds_it(kind):
     assert state.ips("web") == [""]
 
 
+def test_a_star_in_the_name_is_a_wildcard_only_in_intentions():
+    state = Follower(*FEATURES)
+    state.entry("service-intentions", "a*")
+    state.entry("service-defaults", "b*")
+    assert state.ips("a*", "b*") == ["", "240.0.0.1"]
+
+
 def test_a_terminating_gateway_has_the_addresses_of_the_services_in_its_entry():
     state = Follower(*FEATURES)
     state.entry("terminating-gateway", "gate", Services=[{"Name": "a"}, {"Name": "b"}])
