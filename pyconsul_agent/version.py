@@ -85,6 +85,8 @@ class Presented:
     """The command `watch` takes `-filter` when it asks this agent."""
     locality: bool = _since(1, 16)
     """Nodes and services have a `Locality`."""
+    check_definitions: bool = _since(1, 16, 4)
+    """Checks in the catalog have `UDP`, `OSService`, `TCPUseTLS` and `H2PingUseTLS`; some came in earlier releases."""
     complete_empty_answers: bool = _since(1, 20)
     """No services behind a gateway are `[]`, the 404 of a coordinate has an index, and Prometheus switched off is 200.
 

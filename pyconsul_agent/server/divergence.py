@@ -10,7 +10,15 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.version import Presented, of_release
 
-STORED = ("config_delete_cas", "get_or_empty", "failover_targets", "locality", "session_checks", "named_ports")
+STORED = (
+    "config_delete_cas",
+    "get_or_empty",
+    "failover_targets",
+    "locality",
+    "check_definitions",
+    "session_checks",
+    "named_ports",
+)
 """The rows of `Presented` under which a leader writes what earlier servers apply differently."""
 
 

@@ -18,7 +18,14 @@ from pyconsul_agent.version import Presented, first_with
 
 T = TypeVar("T")
 
-ROWS: Mapping[str, str] = {"locality": "locality", "ports": "named_ports", "session_name": "session_checks"}
+IGNORED = ("udp", "os_service", "tcp_use_tls", "h2ping_use_tls")
+"""Fields of a check's definition that are dropped without a refusal, as 1.10 does."""
+ROWS: Mapping[str, str] = {
+    "locality": "locality",
+    "ports": "named_ports",
+    "session_name": "session_checks",
+    **dict.fromkeys(IGNORED, "check_definitions"),
+}
 """The row of `Presented` that each such field needs."""
 
 PLACES: Mapping[type, tuple[str, ...]] = {
@@ -28,7 +35,7 @@ PLACES: Mapping[type, tuple[str, ...]] = {
     ServiceDefinition: ("locality", "ports", "connect"),
     ServiceConnect: ("sidecar_service",),
     HealthCheck: ("definition",),
-    HealthCheckDefinition: ("session_name",),
+    HealthCheckDefinition: ("session_name", *IGNORED),
     TxnOp: ("node", "service", "check"),
     TxnNodeOp: ("node",),
     TxnServiceOp: ("service",),
@@ -37,14 +44,14 @@ PLACES: Mapping[type, tuple[str, ...]] = {
 """Of each struct, those fields and the ones that lead to them."""
 
 
-def unavailable(item: Any, presented: Presented) -> str:
+def unavailable(item: Any, presented: Presented, ignored: tuple[str, ...] = IGNORED) -> str:
     """Names the first field that is set although the presented version does not have it; empty if there is none."""
     for each in item if isinstance(item, tuple) else (item,):
         for name in PLACES[type(each)]:
-            if not (inner := getattr(each, name)):
+            if not (inner := getattr(each, name)) or name in ignored:
                 continue
             if name not in ROWS:
-                if problem := unavailable(inner, presented):
+                if problem := unavailable(inner, presented, ignored):
                     return problem
             elif not getattr(presented, ROWS[name]):
                 return f"{name} needs present_version {first_with(ROWS[name])}, this agent has {presented.version}"
@@ -53,7 +60,7 @@ def unavailable(item: Any, presented: Presented) -> str:
 
 def as_presented(item: T, presented: Presented) -> T:
     """`item` without the fields that the presented version does not have."""
-    return _without(item, presented) if unavailable(item, presented) else item
+    return _without(item, presented) if unavailable(item, presented, ignored=()) else item
 
 
 def _without(item: Any, presented: Presented) -> Any:

@@ -195,7 +195,11 @@ _DEFINITION = Message(
     Text(18, "body"),
     Text(19, "tls_server_name"),
     Text(20, "h2ping"),
+    Flag(21, "h2ping_use_tls"),
     Flag(22, "disable_redirects"),
+    Text(23, "udp"),
+    Text(24, "os_service"),
+    Flag(25, "tcp_use_tls"),
     Text(_OURS, "session_name"),
 )
 _CHECK = Message(

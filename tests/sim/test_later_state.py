@@ -91,3 +91,19 @@ def test_diagnosis_names_a_later_consul_before_it_has_written_anything(monkeypat
         assert "peering write" in (await run.json("server1", "/v1/status/diagnosis"))["Divergence"][0]
 
     with_agents(scenario)
+
+
+@EACH_VERSION
+def test_later_fields_of_a_check_definition_are_stored_or_dropped_but_never_refused(version, later):
+    known = {"TCP": "db:1"}
+    definition = known | {"TCPUseTLS": True, "UDP": "db:2", "OSService": "db", "H2PingUseTLS": True}
+
+    async def scenario(run):
+        check = {"Node": "ext", "CheckID": "a", "Definition": definition}
+        await register(run, Service={"Service": "db"}, Check=check)
+        assert (await send(run, "/v1/txn", [{"Check": {"Verb": "set", "Check": check | {"CheckID": "b"}}}]))[0] == 200
+        for query in ("", "?index=1"):
+            [found] = await run.json("client1", f"/v1/health/service/db{query}")
+            assert [each["Definition"] for each in found["Checks"]] == [definition if later else known] * 2
+
+    with_agents(scenario, version)
