@@ -12,7 +12,7 @@ from pyconsul_agent.state import losses
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import OpaqueRecord, Txn
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.config_kinds import KINDS, MESH, SERVICE_INTENTIONS
+from pyconsul_agent.structs.config_kinds import KINDS, MESH, SERVICE_DEFAULTS, SERVICE_INTENTIONS
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, SourceIntention
 from pyconsul_agent.wire.config_entry import close_request, open_request
@@ -62,6 +62,10 @@ class ForeignEntry:
     def known_part(self) -> ConfigEntryRequest:
         """What takes effect here, of a known kind. An intention never allows more than its writer meant."""
         request = build(ConfigEntryRequest, self._value)
+        if self.kind == SERVICE_DEFAULTS and "UpstreamConfig.Peer" in self._unknown:
+            upstreams = self._entry[b"UpstreamConfig"]
+            local = [each for each in upstreams.get(b"Overrides") or () if each and not each.get(b"Peer")]
+            return self._with({b"UpstreamConfig": upstreams | {b"Overrides": local}})
         if self.is_understood or self.kind != SERVICE_INTENTIONS:
             return request
         all_restricted = unknown_fields(ServiceIntentionsConfigEntry, self._entry | {b"Sources": None})
@@ -71,7 +75,10 @@ class ForeignEntry:
             for source in self._entry.get(b"Sources") or ()
             if source and not source.get(b"Peer")
         ]
-        return build(ConfigEntryRequest, close_request(self.kind, self._op, self._entry | {b"Sources": sources}))
+        return self._with({b"Sources": sources})
+
+    def _with(self, changes: dict[bytes, Any]) -> ConfigEntryRequest:
+        return build(ConfigEntryRequest, close_request(self.kind, self._op, self._entry | changes))
 
     def record(self, changes: dict[bytes, Any]) -> OpaqueRecord:
         """The whole entry, for snapshots."""

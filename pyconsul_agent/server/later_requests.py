@@ -12,11 +12,9 @@ from pyconsul_agent.wire.msgpack import unpack
 from pyconsul_agent.wire.unknown_fields import unknown_fields
 
 NAMED_MAX = 8
-SELECTORS = (".PeerName", ".Peer", ".SamenessGroup", ".UpstreamServiceNames")
+SELECTORS = (".PeerName", ".Peer", ".SamenessGroup")
 """Fields of reads that say what is asked about. Other unknown ones only tune the answer."""
-_MAY_SELECT = re.compile(
-    rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]|UpstreamServiceNames[\x91-\x9f\xdc]"
-).search
+_MAY_SELECT = re.compile(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]").search
 """One of these keys before a value that is not empty: spares all other reads a second decoding."""
 
 

@@ -10,21 +10,23 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.catalog import MeshGatewayConfig
+from pyconsul_agent.structs.catalog import MeshGatewayConfig, ServiceName
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry, UpstreamConfig
 from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL, SERVICE_DEFAULTS, WILDCARD
 from pyconsul_agent.structs.config_requests import (
+    NamedUpstreamConfig,
     OpaqueUpstreamConfig,
     ServiceConfigRequest,
     ServiceConfigResponse,
     ServiceID,
 )
+from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 TRANSPARENT = "transparent"
 
 
 def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> ServiceConfigResponse:
-    """The merged configuration of a service. Raises RPCError when a global protocol is no text."""
+    """The merged configuration of a service. Raises RPCError for a peer, and when a global protocol is no text."""
     reader = _Reader(store, watch)
     proxy, service = reader.proxy(), reader.service(request.name)
     reply = ServiceConfigResponse(index=store.index(CONFIG_ENTRIES))
@@ -41,16 +43,42 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
         )
     if service is not None:
         reply = _with_service(reply, service)
-    ids = request.upstream_ids or tuple(ServiceID(id=name) for name in request.upstreams or ())
+    ids = _asked(request)
     if not ids and TRANSPARENT not in (request.mode, reply.mode):
         return reply
     configs = _upstreams(reader, service, ids, protocol, request.mesh_gateway)
+    if request.upstream_service_names is not None and request.upstreams is None and not request.upstream_ids:
+        return replace(reply, named_upstream_configs=_named(configs, request, reply))
+    configs = {name: each for name, each in configs.items() if each}
     if not configs:
         return reply
     if request.upstream_ids:
         rows = tuple(OpaqueUpstreamConfig(upstream=ServiceID(id=name), config=each) for name, each in configs.items())
         return replace(reply, upstream_id_configs=rows)
     return replace(reply, upstream_configs=configs)
+
+
+def _asked(request: ServiceConfigRequest) -> tuple[ServiceID, ...]:
+    """The upstreams, from whichever field the agent's version has."""
+    named = request.upstream_service_names or ()
+    if any(each.peer for each in named):
+        raise RPCError("UpstreamServiceNames.Peer: cluster peering is not supported by this server")
+    names = request.upstreams or [each.service_name.name for each in named]
+    return request.upstream_ids or tuple(ServiceID(id=name) for name in names)
+
+
+def _named(
+    configs: dict[str, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
+) -> tuple[NamedUpstreamConfig, ...] | None:
+    """The form of 1.16, in which upstreams inherit the central gateway mode, and the wildcard the proxy's too."""
+    central = reply.mesh_gateway if reply.mesh_gateway.mode else (reply.proxy_config or {}).get("mesh_gateway")
+    inherited = {"mesh_gateway": central} if central else {}
+    own = {"mesh_gateway": request.mesh_gateway} if request.mesh_gateway.mode else {}
+    rows = [
+        NamedUpstreamConfig(upstream=PeeredServiceName(service_name=ServiceName(name=name)), config=inherited | each)
+        for name, each in (configs | {WILDCARD: configs.get(WILDCARD, {}) | own}).items()
+    ]
+    return tuple(row for row in rows if row.config) or None
 
 
 class _Reader:
@@ -127,8 +155,7 @@ def _upstreams(
         if gateway.mode:
             config["mesh_gateway"] = gateway
         config |= _settings(overrides.get(name))
-        if config:
-            configs[name] = config
+        configs[name] = config
     return configs
 
 

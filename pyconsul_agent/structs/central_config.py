@@ -11,23 +11,27 @@ from pyconsul_agent.structs.catalog import (
     ExposeConfig,
     MeshGatewayConfig,
     NodeService,
+    ServiceName,
     TransparentProxyConfig,
     Upstream,
 )
 from pyconsul_agent.structs.config_requests import ServiceConfigRequest, ServiceConfigResponse
+from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 SERVICE = "service"
 TRANSPARENT = "transparent"
 
 
 def request_for(service: NodeService) -> ServiceConfigRequest:
-    """What to ask the servers."""
+    """What to ask the servers. Those of 1.10 read one list of upstreams, those of 1.16 the other."""
     own = service.proxy
+    names = tuple(each.destination_name for each in own.upstreams or () if _is_service(each))
     return ServiceConfigRequest(
         name=own.destination_service_name or service.service,
         mesh_gateway=own.mesh_gateway,
         mode=own.mode,
-        upstreams=tuple(each.destination_name for each in own.upstreams or () if _is_service(each)),
+        upstreams=names,
+        upstream_service_names=tuple(PeeredServiceName(service_name=ServiceName(name=name)) for name in names),
     )
 
 
@@ -40,7 +44,17 @@ def merged_proxy(
     """
     proxy = _proxy(own, central)
     gateway_mode = proxy.mesh_gateway.mode if inherit_gateway else ""
-    return replace(proxy, upstreams=_upstreams(proxy, central.upstream_configs or {}, gateway_mode))
+    return replace(proxy, upstreams=_upstreams(proxy, _by_name(central), gateway_mode))
+
+
+def _by_name(central: ServiceConfigResponse) -> Mapping[str, Mapping[str, Any] | None]:
+    """The configurations of local upstreams, from whichever form the server has answered in."""
+    named = (each for each in central.named_upstream_configs or () if not each.upstream.peer)
+    return (
+        central.upstream_configs
+        or {each.upstream.service_name.name: each.config for each in named}
+        or {each.upstream.id: each.config for each in central.upstream_id_configs or ()}
+    )
 
 
 def _proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:

@@ -9,6 +9,7 @@ from pyconsul_agent.structs.base import later, own_form, struct, wire
 from pyconsul_agent.structs.catalog import ExposeConfig, MeshGatewayConfig, TransparentProxyConfig
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
+from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 
 @struct
@@ -23,6 +24,14 @@ class OpaqueUpstreamConfig:
     """Consul's `OpaqueUpstreamConfig`."""
 
     upstream: ServiceID = wire("Upstream", default=ServiceID())
+    config: Mapping[str, Any] | None = wire("Config", default=None)
+
+
+@struct
+class NamedUpstreamConfig:
+    """`OpaqueUpstreamConfig` of Consul 1.16."""
+
+    upstream: PeeredServiceName = wire("Upstream", default=PeeredServiceName())
     config: Mapping[str, Any] | None = wire("Config", default=None)
 
 
@@ -78,6 +87,7 @@ class IndexedGenericConfigEntries(QueryMeta):
     entries: tuple[ConfigEntry | None, ...] | None = wire("Entries", default=None)
 
 
+@own_form
 @struct
 class ServiceConfigRequest(QueryOptions):
     """Consul's `ServiceConfigRequest`."""
@@ -88,6 +98,8 @@ class ServiceConfigRequest(QueryOptions):
     mode: str = wire("Mode", default="")
     upstream_ids: tuple[ServiceID, ...] | None = wire("UpstreamIDs", default=None)
     upstreams: tuple[str, ...] | None = wire("Upstreams", default=None)
+    upstream_service_names: tuple[PeeredServiceName, ...] | None = later("UpstreamServiceNames", default=None)
+    """None only if the sender does not have the field: that tells which form of the reply it can read."""
 
 
 @own_form
@@ -98,6 +110,8 @@ class ServiceConfigResponse(QueryMeta):
     proxy_config: Mapping[str, Any] | None = wire("ProxyConfig", default=None)
     upstream_configs: Mapping[str, Mapping[str, Any] | None] | None = wire("UpstreamConfigs", default=None)
     upstream_id_configs: tuple[OpaqueUpstreamConfig, ...] | None = wire("UpstreamIDConfigs", default=None)
+    named_upstream_configs: tuple[NamedUpstreamConfig, ...] | None = later("NamedUpstreamConfigs", default=None)
+    """Travels as `UpstreamConfigs`, which is a list in Consul 1.16."""
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
     expose: ExposeConfig = wire("Expose", default=ExposeConfig())
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())

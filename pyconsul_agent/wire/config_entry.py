@@ -9,7 +9,8 @@
 | `ServiceConfigResponse`       | map                                                             |
 | `ProxyConfigEntry`            | map                                                             |
 
-The kind comes first because a reader must know it before it can read the entry.
+The kind comes first because a reader must know it before it can read the entry. `ServiceConfigRequest` is an
+ordinary map, in which one field means something else when it is nil than when it is missing.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from pyconsul_agent.structs.config_requests import (
     ConfigEntryResponse,
     IndexedConfigEntries,
     IndexedGenericConfigEntries,
+    ServiceConfigRequest,
     ServiceConfigResponse,
 )
 from pyconsul_agent.wire.msgpack import Convert, build, fields_builder, pack, plain, plain_fields, unpack
@@ -86,6 +88,34 @@ def _wrapped(form: type) -> tuple[Convert, Convert]:
         return fields_builder(form)(unpack(value) if type(value) is bytes else value)
 
     return to_plain, from_plain
+
+
+# --- central configuration, in the forms of 1.10 and of 1.16 ----------------------------------------------------
+
+
+def _plain_service_request(value: ServiceConfigRequest) -> dict[str, Any]:
+    return plain_fields(value) | ({"UpstreamServiceNames": None} if value.upstream_service_names == () else {})
+
+
+def _service_request(value: Any) -> ServiceConfigRequest:
+    request: ServiceConfigRequest = fields_builder(ServiceConfigRequest)(value)
+    if value and b"UpstreamServiceNames" in value:
+        return replace(request, upstream_service_names=request.upstream_service_names or ())
+    return request
+
+
+def _plain_service_response(value: ServiceConfigResponse) -> bytes:
+    fields = plain_fields(value)
+    if value.named_upstream_configs:
+        fields["UpstreamConfigs"] = fields.pop("NamedUpstreamConfigs")
+    return pack(fields)
+
+
+def _service_response(value: Any) -> Any:
+    fields = unpack(value) if type(value) is bytes else value
+    if type(fields) is dict and type(rows := fields.get(b"UpstreamConfigs")) is list:
+        fields = fields | {b"UpstreamConfigs": None, b"NamedUpstreamConfigs": rows}
+    return fields_builder(ServiceConfigResponse)(fields)
 
 
 # --- kinds before entries ---------------------------------------------------------------------------------------
@@ -171,7 +201,8 @@ def _generic(data: Any) -> IndexedGenericConfigEntries:
 
 FORMS: dict[type, tuple[Convert, Convert]] = {
     ProxyConfigEntry: _wrapped(ProxyConfigEntry),
-    ServiceConfigResponse: _wrapped(ServiceConfigResponse),
+    ServiceConfigRequest: (_plain_service_request, _service_request),
+    ServiceConfigResponse: (_plain_service_response, _service_response),
     ConfigEntryRequest: (_plain_request, _request),
     ConfigEntryResponse: (_plain_response, _response),
     IndexedConfigEntries: (_plain_indexed, _indexed),

@@ -117,14 +117,8 @@ def test_an_intention_that_is_not_understood_allows_nothing(more, action):
             entry_request("service-resolver", "web", Failover={"*": {"Targets": [{}]}}),
             "Failover.Targets",
         ),
-        (
-            methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG,
-            {"UpstreamServiceNames": None},
-            {"UpstreamServiceNames": [{}]},
-            "UpstreamServiceNames",
-        ),
     ],
-    ids=["write", "read", "entry", "upstreams"],
+    ids=["write", "read", "entry"],
 )
 def test_a_call_that_would_be_half_understood_is_refused_by_name(method, taken, refused, name):
     refuse_unknown(method, pack(taken))
