@@ -7,6 +7,7 @@ from pyconsul_agent.version import PRESENTABLE
 from tests.sim.single import register, send, with_agents
 from tests.sim.test_dns import DNS_PORT, ask
 from tests.sim.test_versions import EACH_VERSION
+from tests.unit.test_fsm_kept import EAST, proto
 
 MESH = {"connect": {"enabled": True}}
 
@@ -107,3 +108,23 @@ def test_later_fields_of_a_check_definition_are_stored_or_dropped_but_never_refu
             assert [each["Definition"] for each in found["Checks"]] == [definition if later else known] * 2
 
     with_agents(scenario, version)
+
+
+def test_a_peering_reaches_a_new_server_through_a_restored_backup():
+    async def scenario(run):
+        leader = run.nodes["server1"]
+        await leader.raft.apply(35, proto({1: EAST}))
+        kept = leader.server.machine.store.tables.opaque.scan()
+        backup = await run.ask("server1", "GET", "/v1/snapshot")
+        await leader.raft.apply(37, proto({1: EAST[1]}))
+        assert leader.server.machine.store.tables.opaque.scan() != kept
+        assert (await run.ask("server1", "PUT", "/v1/snapshot", backup.body)).status == 200
+        joined = run.cluster.add("joined", "10.0.0.31", server=True, retry_join=["10.0.0.11"])
+        joined.start()
+        await asyncio.sleep(15)
+        assert joined.server.machine.store.tables.opaque.scan() == kept
+        assert (await run.json("server1", "/v1/status/diagnosis"))["Divergence"] == [
+            "kept for snapshots, without effect here: cluster peerings"
+        ]
+
+    with_agents(scenario)
