@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.query.bexpr.expression import compile_filter
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, ServiceSpecificRequest
 from pyconsul_agent.structs.subscribe import (
@@ -30,7 +29,11 @@ class HealthView:
         self._tags = (
             [] if request.connect or not request.tag_filter else [t.lower() for t in request.service_tags or ()]
         )
-        self._filter = compile_filter(request.filter, CheckServiceNode) if request.filter else None
+        self._filter = None
+        if request.filter:
+            from pyconsul_agent.query.bexpr.expression import compile_filter
+
+            self._filter = compile_filter(request.filter, CheckServiceNode)
         self._rows: dict[tuple[str, str], CheckServiceNode] = {}
         self.complete = False
         """Whether a whole snapshot has come; what is told before must not be shown."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -16,7 +17,6 @@ from pyconsul_agent.agent.cache_table import CacheLimits
 from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.checks.docker import Docker
 from pyconsul_agent.agent.checks.runners import Tools
-from pyconsul_agent.agent.containers.registration import Containers
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.providers import Providers
@@ -64,6 +64,9 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.node import ServerNode
 
 StorageFactory = Callable[[Options], RaftStorage]
+if TYPE_CHECKING:
+    from pyconsul_agent.agent.containers.registration import Containers
+
 Node = ServerNode | ClientNode
 
 
@@ -213,6 +216,8 @@ def make_containers(options: Options, env: Env, registry: Registry, tokens: OwnT
     """Who registers the containers of this host, None where that is not asked for."""
     if not options.register_containers:
         return None
+    from pyconsul_agent.agent.containers.registration import Containers
+
     return Containers(
         DockerEngine(env.environ.get("DOCKER_HOST", "")),
         registry,

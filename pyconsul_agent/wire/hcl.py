@@ -14,7 +14,6 @@ list element, because a repeated block makes the list longer.
 from __future__ import annotations
 
 import re
-import unicodedata
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
@@ -85,6 +84,8 @@ def _plain_value(value: Value) -> Any:
 
 def named(character: str) -> str:
     """A character in quotes; one that looks like another, or like nothing, with its name."""
+    import unicodedata
+
     name = "" if character.isascii() else unicodedata.name(character, "")
     return f"{character!r} ({name.lower()})" if name else repr(character)
 

@@ -305,3 +305,16 @@ def test_light_commands_import_nothing_heavy(arguments):
         [sys.executable, "-c", script, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=30
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_an_agent_imports_rarely_used_modules_only_when_they_are_needed():
+    """Together they would add a megabyte to each idle agent."""
+    rare = {
+        "html",
+        "mimetypes",
+        "pyconsul_agent.query.bexpr.expression",
+        "pyconsul_agent.agent.containers.registration",
+    }
+    script = "import sys, pyconsul_agent.app.process; print(*(set(sys.argv[1:]) & set(sys.modules)))"
+    done = subprocess.run([sys.executable, "-c", script, *rare], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert done.stdout.split() == []

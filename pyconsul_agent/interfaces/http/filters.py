@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import TypeVar
 
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
-from pyconsul_agent.query.bexpr.expression import SyntaxProblem, compile_filter, parse_filter
 from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 
@@ -31,6 +30,8 @@ def filtered(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]
     text = request.query.get("filter")
     if not text:
         return rows
+    from pyconsul_agent.query.bexpr.expression import compile_filter
+
     try:
         kept = compile_filter(text, form)
     except ValueError as error:
@@ -49,6 +50,8 @@ def filtered_checks(request: Request, checks: Collection[HealthCheck]) -> Collec
     text = request.query.get("filter")
     if not text:
         return checks
+    from pyconsul_agent.query.bexpr.expression import SyntaxProblem, compile_filter, parse_filter
+
     try:
         parse_filter(text)
         return compile_filter(text, HealthCheck).keep(checks) if checks else checks

@@ -1,20 +1,18 @@
 """The web interface's files as answers: the built-in ones, or those of a folder (`ui_config.dir`).
 
 The built-in ones are joined and compressed at the first visit, once for the whole process. Their addresses carry a hash
-of what is in them, so a browser asks for each only once; the page itself is never kept.
+of what is in them, so a browser asks for each only once; the page itself is never kept. What only a visit needs is
+imported then: most agents never get one.
 """
 
 from __future__ import annotations
 
 import gzip
-import html
 import json
-import mimetypes
 import re
 from collections.abc import Mapping
 from functools import cache
 from hashlib import sha256
-from importlib.resources import files
 from pathlib import Path
 from urllib.parse import quote
 from wsgiref.handlers import format_date_time
@@ -57,7 +55,7 @@ class UIFiles:
         self.content_path = f"/{content_path.strip('/')}/".replace("//", "/")
         self.since = since
         self._folder = Path(folder).resolve() if folder else None
-        self._settings = html.escape(json.dumps(settings or {}, separators=(",", ":")))
+        self._settings = json.dumps(settings or {}, separators=(",", ":"))
         self._page = b""
 
     def answer(self, request: Request) -> Response | None:
@@ -96,13 +94,15 @@ class UIFiles:
         return None
 
     def _filled(self, page: str, *, versions: bool) -> bytes:
-        base = html.escape(quote(self.content_path, safe="/"), quote=True)
+        from html import escape
+
+        base, settings = escape(quote(self.content_path, safe="/")), escape(self._settings)
 
         def address(found: re.Match[str]) -> str:
             file = built_in().get(found[1]) if versions else None
             return f"{base}{found[1]}" + (f"?v={file.version}" if file else "")
 
-        return _PLACE.sub(address, page).replace("{{settings}}", self._settings).encode("utf-8", "surrogateescape")
+        return _PLACE.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
 
     def _response(self, body: bytes, content_type: str, kept: str) -> Response:
         headers = {"Accept-Ranges": "bytes", "Last-Modified": self.since, "Cache-Control": kept}
@@ -125,10 +125,14 @@ def built_in() -> dict[str, File]:
 
 
 def _source(name: str) -> str:
+    from importlib.resources import files
+
     return files("pyconsul_agent.interfaces.http").joinpath("ui", *name.split("/")).read_text("utf-8")
 
 
 def _type_of(name: str) -> str:
     """By the ending; text is UTF-8."""
+    import mimetypes
+
     found = TYPES.get(Path(name).suffix.lower()) or mimetypes.guess_type(name)[0] or "application/octet-stream"
     return f"{found}; charset=utf-8" if found.startswith(("text/", "image/svg")) else found

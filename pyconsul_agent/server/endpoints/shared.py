@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from pyconsul_agent.errors import ConsulError, RaftError, RPCError
-from pyconsul_agent.query.bexpr.expression import compile_filter
 from pyconsul_agent.query.near import CoordinateSet, sort_near
 from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state.store import Store, node_prefix
@@ -31,6 +30,8 @@ def filtered(text: str, form: type, rows: Sequence[RowT]) -> tuple[RowT, ...] | 
     """Rows that pass the filter expression; without one all of them, None if there are none. Raises RPCError."""
     if not text:
         return tuple(rows) or None
+    from pyconsul_agent.query.bexpr.expression import compile_filter
+
     check_filter(text, form)
     try:
         return tuple(compile_filter(text, form).keep(rows))
@@ -42,6 +43,8 @@ def check_filter(text: str, form: type) -> None:
     """Raises RPCError unless `text` is empty or a filter for rows of type `form`."""
     try:
         if text:
+            from pyconsul_agent.query.bexpr.expression import compile_filter
+
             compile_filter(text, form)
     except ValueError as error:
         raise RPCError(f"Failed to create boolean expression evaluator: {error}") from error
