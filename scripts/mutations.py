@@ -128,6 +128,7 @@ MUTANTS = (
     # --- reads --------------------------------------------------------------------------------------------------
     Mutant("lease_counts_from_the_answer", "raft/replication.py", "lease.acknowledged(peer, sequence, at)", "lease.acknowledged(peer, sequence, now)"),
     Mutant("lease_before_an_own_entry", "raft/lease.py", "own_entry_committed(s) and unrivalled(s, now)", "s.role is Role.LEADER and unrivalled(s, now)"),
+    Mutant("lease_kept_across_a_change_of_voters", "raft/lease.py", " or configuration is not s.latest", ""),
     Mutant("lease_survives_a_transfer", "raft/lease.py", "if s.lease_void or s.transfer is not None or", "if"),
     Mutant("verified_by_heartbeats_of_before", "raft/lease.py", "(s.verifies[0][1] < proved or _alone(s))", "(proved > 0 or _alone(s))"),
     Mutant("reads_before_the_barrier", "server/dispatch.py", "        if not request.allow_stale and not consistency.ready():\n            raise NotProven\n", "", "server"),

@@ -429,6 +429,15 @@ def test_read_lease_counts_from_the_send_of_the_heartbeat():
     assert not one.raft.lease_valid(one.now)
 
 
+def test_the_lease_of_a_lone_voter_ends_when_another_gets_a_vote():
+    one = One(Configuration(servers=SERVERS[:1])).lead_alone()
+    assert one.raft.lease_valid(one.now)
+    one.raft.change(Change("add_voter", SERVERS[1]), one.now)
+    one.pump()
+    assert one.raft.role is Role.LEADER
+    assert not one.raft.lease_valid(one.now)
+
+
 def test_verifies_of_one_turn_share_one_round():
     one = One().lead().follow_up()
     tickets = [one.raft.verify(one.now) for _ in range(50)]
