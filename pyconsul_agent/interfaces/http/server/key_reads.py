@@ -147,8 +147,11 @@ class KeyReads:
     # --- requests and their forms ---------------------------------------------------------------------------------
 
     def _parse(self, data: bytes) -> _KeyRead | bool:
-        key = _KEY.match(data, len(BEGINNING)) if len(data) <= self._cache.bytes_max else None
+        if len(data) > self._cache.bytes_max:
+            return False
+        key = _KEY.match(data, len(BEGINNING))
         if key is None:
+            self._remember(data, False)
             return False
         rest = data[key.end() :]
         form = self._forms.get(rest)
