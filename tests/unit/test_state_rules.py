@@ -163,7 +163,8 @@ def test_t_apply_raises(monkeypatch, defect):
 
     logged = []
     machine = StateMachine(Store(), lambda: 0.0, warn=logged.append)
-    good = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=DirEntry(key=b"k")))
+    entry = DirEntry(key=b"k", flags=1)  # without flags it would need no handler
+    good = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=entry))
     with monkeypatch.context() as patched:
         patched.setitem(commands.HANDLERS, CommandType.KVS, handler)
         result = machine.apply(LogEntry(index=1, type=0, data=good))
