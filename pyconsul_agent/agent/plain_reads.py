@@ -12,14 +12,15 @@ HTTP and DNS answer it with a pure function of the request and the reply. The ge
    memory: only the work of showing a reply is saved, when it equals the last one byte for byte.
 3. **Equal calls of one turn share one call.** Equal bytes mean the same token. The call leaves after its last asker
    came, and nobody joins a call that has left: each answer was computed after its question, so default reads are
-   linearizable.
+   linearizable. A turn with many different calls sends several batches; calls are shared within each.
 
 Errors are shown by the same handlers. What may be retried, needs a connection to be dialed or a token to be fetched,
 and all reads while a rate limit is set, take the general path.
 
 Handlers are not written twice. They are given `SUSPENDING` as their caller and are run by `PlainRead`: up to their
-call, and again from its reply. The one exception is the JSON of a single key (`interfaces.http.server.key_reads`).
-`tests/sim/test_plain_reads.py` asks both paths for every route and compares.
+call, and again from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and
+the usual DNS questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/test_plain_reads.py` and
+`test_dns_direct.py` ask both paths and compare.
 """
 
 from __future__ import annotations
