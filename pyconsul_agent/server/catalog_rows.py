@@ -15,7 +15,7 @@ from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.later_requests import refuse_unknown
-from pyconsul_agent.server.plain_reads import CALL_BYTES_MAX, CALLS_MAX, ServerReads
+from pyconsul_agent.server.plain_reads import CALL_BYTES_MAX, CALLS_MAX, ServerReads, known_rights
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.state import catalog, health, node_index
 from pyconsul_agent.state.table import fold
@@ -54,13 +54,7 @@ class CatalogRows:
         return self._rights_of(secret) if self._dispatcher.answers_reads(stale) else None
 
     def _rights_of(self, secret: str) -> Authorizer | None:
-        if self._limiter.limits_reads:
-            return None
-        try:
-            who = self._tokens.at_once(secret)
-        except RPCError:
-            return None  # the general path refuses, and counts that
-        return None if who is None else who.authorizer
+        return None if self._limiter.limits_reads else known_rights(self._tokens, secret)
 
     # --- for this agent -------------------------------------------------------------------------------------------
 

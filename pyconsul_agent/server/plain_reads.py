@@ -43,6 +43,15 @@ REPLY_BYTES_MAX = 512 * 1024
 REPLIES_BYTES_MAX = 8 * 1024 * 1024
 
 
+def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
+    """None if the token must be fetched, or is refused: the general path then says so, and counts that."""
+    try:
+        who = tokens.at_once(secret)
+    except RPCError:
+        return None
+    return None if who is None else who.authorizer
+
+
 class _KnownCall:
     """A decoded call, its last reply, and the stamp and rights under which that was made."""
 
@@ -92,7 +101,7 @@ class ServerReads:
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         if self._limiter.limits_reads or not self._dispatcher.answers_reads(stale):
             return None
-        if self._has_acls and ((rights := self._rights(secret)) is None or not rights.key_read(key)):
+        if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not rights.key_read(key)):
             return None
         if stale and not self._raft.leader_address:
             return None
@@ -117,17 +126,10 @@ class ServerReads:
             return None
         return self._store.version(part), bool(self._raft.leader_address)
 
-    def _rights(self, secret: str) -> Authorizer | None:
-        try:
-            who = self._tokens.at_once(secret)
-        except RPCError:
-            return None  # the general path refuses, and counts that
-        return None if who is None else who.authorizer
-
     def _conditions(self, name: str, request: Any) -> Hashable | None:
         """What a reply depends on besides its request; None when this server cannot give it at once."""
         stamp = self._stamp(METHODS[name][1], stale=request.allow_stale)
-        rights = None if stamp is None else self._rights(request.token)
+        rights = None if stamp is None else known_rights(self._tokens, request.token)
         return None if rights is None else (stamp, rights)
 
     # --- for other agents -----------------------------------------------------------------------------------------

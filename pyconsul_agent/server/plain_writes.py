@@ -10,6 +10,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
+from pyconsul_agent.server.plain_reads import known_rights
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.structs.methods import KVS_APPLY
 
@@ -34,16 +35,9 @@ class ServerWrites:
         return not self._limiter.limits_writes and self._dispatcher.takes_writes()
 
     def propose(self, key: bytes, secret: str, command: bytes, ended: Ended) -> bool:
-        if self._has_acls and not self._may_write(key, secret):
+        if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not rights.key_write(key)):
             return False
         return self._raft.propose(command, partial(self._ended, ended))
-
-    def _may_write(self, key: bytes, secret: str) -> bool:
-        try:
-            who = self._tokens.at_once(secret)
-        except RPCError:
-            return False  # the general path refuses, and counts that
-        return who is not None and who.authorizer.key_write(key)
 
     def _ended(self, ended: Ended, outcome: object, seconds: float) -> None:
         """`outcome` is None for a key that was set."""
