@@ -174,19 +174,23 @@ browse("a long name leaves room beside it, and an unprintable one is explained",
 browse("a page that stays open keeps no more than it shows", async (page, context) => {
   const client = await context.newCDPSession(page);
   const counted = async () => {
+    await settled(page);
     await client.send("HeapProfiler.collectGarbage");
     return client.send("Memory.getDOMCounters");
   };
   const flip = async (Status) => {
     await register("app-01", { Check: { Node: "app-01", CheckID: "long", Name: "Long", Status } });
     await page
-      .locator(".changes li", { hasText: Status === "critical" ? "passing → critical" : "critical → passing" })
+      .locator(".changes li", { hasText: "app-01:" })
       .first()
+      .filter({ hasText: `→ ${Status}` })
       .waitFor();
   };
   await open(page, "overview");
   await page.locator(".fleet a").first().waitFor();
-  for (let round = 0; round < 10; round += 1) await flip(round % 2 ? "passing" : "critical");
+  // A change is a difference from the first answer. Twelve of them fill the list.
+  await settled(page);
+  for (let round = 0; round < 12; round += 1) await flip(round % 2 ? "passing" : "critical");
   const before = await counted();
   for (let round = 0; round < 30; round += 1) await flip(round % 2 ? "passing" : "critical");
   const after = await counted();
