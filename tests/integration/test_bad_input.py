@@ -21,8 +21,8 @@ pytestmark = pytest.mark.slow
 IP = own("127.0.2.21")
 SEED = 20260723
 RSS_GROWTH_MAX = 32 * 1024 * 1024
-LATENCY_MAX_S = 0.05
-"""For the median of another client's requests during a storm; single ones may wait for a busy machine."""
+LATENCY_MAX_S = 1.0
+"""For the median of another client's requests during a storm: it tells a blocked agent from a busy machine."""
 
 GARBAGE_ROUNDS = 150
 

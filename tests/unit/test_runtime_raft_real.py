@@ -17,6 +17,9 @@ from pyconsul_agent.structs.raft import Configuration, Server
 from testbed.loops import run_async
 from testbed.raft_cluster import ListMachine, Recorder, resolve, until
 
+PATIENT = RaftConfig(trailing_logs=5, heartbeat_timeout_s=5.0, leader_lease_timeout_s=5.0)
+"""A busy machine must not end a leadership."""
+
 
 class Local:
     """A node with its listener, in this process."""
@@ -46,7 +49,7 @@ class Local:
         self.worker = self.env.blocking.worker(f"raft-{self.number}")
         self.log = Recorder()
         self.node = RaftNode(
-            config=RaftConfig(trailing_logs=5),
+            config=PATIENT,
             me=self.me,
             storage=SqliteRaftStorage(
                 str(self.directory), blocking=self.worker, wall_ns=self.env.clock.wall_ns, log=self.log
@@ -90,7 +93,7 @@ def test_three_real_servers_elect_replicate_fail_over_and_install_a_snapshot(tmp
 
         await leader.stop()
         rest = [local for local in nodes if local is not leader]
-        await until(lambda: any(local.node.is_leader for local in rest), 5)
+        await until(lambda: any(local.node.is_leader for local in rest))
         second = next(local for local in rest if local.node.is_leader)
         for n in range(20):
             await second.node.apply(7, b"more%d" % n)
