@@ -9,6 +9,7 @@ from pyconsul_agent.state import gateway, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import ServiceRow, Txn, check_key, kind_index, node_prefix, service_index, service_key
 from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.base import equal_but_for_indexes
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
@@ -30,7 +31,7 @@ def register(txn: Txn, request: RegisterRequest) -> None:
     """Apply a registration. Raises RPCError; the caller then aborts the transaction."""
     node = node_of(request)
     existing = txn.tables.nodes.get(fold(node.node))
-    if existing is None or (not request.skip_node_update and not same_node(existing, node)):
+    if existing is None or (not request.skip_node_update and not equal_but_for_indexes(existing, node)):
         try:
             put_node(txn, node)
         except RPCError as error:
@@ -68,11 +69,6 @@ def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
         raise RPCError(f'failed inserting check: {error} on node "{check.node}"') from error
 
 
-def same_node(one: Node, other: Node) -> bool:
-    """Whether two rows differ in nothing but their indexes (nil and empty maps are different)."""
-    return replace(one, create_index=0, modify_index=0) == replace(other, create_index=0, modify_index=0)
-
-
 def find_node(txn: Txn, node: Node) -> Node | None:
     """The stored node by ID if one is given, else by name."""
     if node.id:
@@ -93,7 +89,7 @@ def put_node(txn: Txn, node: Node) -> None:
             delete_node(txn, existing.node)
     if existing is None:
         existing = txn.tables.nodes.get(fold(node.node))
-    if existing is not None and same_node(existing, node):
+    if existing is not None and equal_but_for_indexes(existing, node):
         return
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
     _respell(txn, row.node)
@@ -143,15 +139,10 @@ def stored_form(service: NodeService) -> NodeService:
     return replace(service, weights=weights, locally_registered_as_sidecar=False)
 
 
-def same_service(one: NodeService, other: NodeService) -> bool:
-    """Whether two services differ in nothing but their indexes."""
-    return replace(one, create_index=0, modify_index=0) == replace(other, create_index=0, modify_index=0)
-
-
 def _is_registered(txn: Txn, node: str, service: NodeService) -> bool:
     """Whether exactly this is stored already. One that leaves out its weights never is."""
     existing = txn.tables.services.get(service_key(node, service.id))
-    return existing is not None and same_service(existing.service, service)
+    return existing is not None and equal_but_for_indexes(existing.service, service)
 
 
 def put_service(txn: Txn, node: str, service: NodeService) -> None:
@@ -163,7 +154,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
     gateway.service_registered(txn, node, service, existing.service if existing is not None else None)
-    if existing is not None and same_service(existing.service, row):
+    if existing is not None and equal_but_for_indexes(existing.service, row):
         return
     owner = txn.tables.nodes.get(fold(node))
     if owner is None:

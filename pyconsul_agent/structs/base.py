@@ -151,10 +151,17 @@ def fill(new: Any, **fields_: Any) -> None:
 
 
 @cache
-def _values(kind: type) -> Callable[[Any], Any]:
-    """What reads all fields of a struct, as something that compares and hashes as they do."""
-    names = [each.name for each in fields(kind)]
+def _values(kind: type, *left_out: str) -> Callable[[Any], Any]:
+    """What reads the fields of a struct, as something that compares and hashes as they do."""
+    names = [each.name for each in fields(kind) if each.name not in left_out]
     return attrgetter(*names) if names else lambda value: ()
+
+
+def equal_but_for_indexes(one: ClassT, other: ClassT) -> bool:
+    """Whether two rows differ in nothing but their raft indexes (nil and empty maps are different)."""
+    kind: Any = type(one)
+    values = _values(kind, "create_index", "modify_index")
+    return bool(values(one) == values(other))
 
 
 def _equal(self: Any, other: object) -> Any:

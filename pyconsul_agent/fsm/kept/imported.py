@@ -15,6 +15,7 @@ from pyconsul_agent.state import node_index, registration, virtual_ip
 from pyconsul_agent.state.registration import CHECKS, CRITICAL, NODES, SERVICES
 from pyconsul_agent.state.store import OpaqueRecord, Txn, kind_index, raw, service_index
 from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.base import equal_but_for_indexes
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import HealthCheck
@@ -132,7 +133,7 @@ class _ImportedNode:
     def put(self, request: RegisterRequest, fields: Fields) -> None:
         """Insert, update or rename the node."""
         old = self._row()
-        same = registration.same_node(registration.node_of(old), registration.node_of(request))
+        same = equal_but_for_indexes(registration.node_of(old), registration.node_of(request))
         if not request.node:
             raise RPCError("a node needs a name")
         if old.node and (same or request.skip_node_update):

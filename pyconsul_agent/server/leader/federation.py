@@ -23,11 +23,11 @@ from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import health, system
-from pyconsul_agent.state.registration import same_check, same_node, same_service
+from pyconsul_agent.state.registration import same_check
 from pyconsul_agent.state.store import INDEX_TABLE, Store, kind_index
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import equal_but_for_indexes, instant
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
 from pyconsul_agent.structs.health import CheckServiceNode
@@ -205,8 +205,8 @@ def _same(one: CheckServiceNode, other: CheckServiceNode) -> bool:
         return False
     mine, theirs = one.checks or (), other.checks or ()
     return (
-        same_node(one.node, other.node)
-        and same_service(one.service, other.service)
+        equal_but_for_indexes(one.node, other.node)
+        and equal_but_for_indexes(one.service, other.service)
         and len(mine) == len(theirs)
         and all(same_check(left, right) for left, right in zip(mine, theirs, strict=True))
     )
