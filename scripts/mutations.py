@@ -138,7 +138,7 @@ MUTANTS = (
     Mutant("reply_kept_across_a_restore", "state/store.py", "{part: version + 1 for", "{part: version for", "reads"),
     Mutant("row_kept_across_a_restore", "interfaces/http/server/key_reads.py", "if found is not read.shown:", "if read.shown is None or found.modify_index > read.shown.modify_index:", "reads"),
     Mutant("shared_call_left_too_early", "runtime/rpc/shared_reads.py", "        if not self._unsent:\n", "        for session in self._pool._sessions.values():\n            for call in session._deadlines:\n                return call.done.args[2].append(answered)\n        if not self._unsent:\n", "reads"),
-    Mutant("row_answered_after_the_lease", "server/dispatch.py", "is_leader and self._consistency.holds and", "is_leader and", "reads"),
+    Mutant("row_answered_after_the_lease", "server/dispatch.py", "return self._consistency.holds and", "return self._leadership.is_leader and", "reads"),
     Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_read", "is_read=True", "server"),
     Mutant("lost_write_acknowledged", "runtime/raft/driver.py", "ended(answer.error or result,", "ended(result,", "writes"),
     Mutant("plain_write_with_the_right_to_read", "server/plain_writes.py", "key_write(key)", "key_read(key)", "writes"),

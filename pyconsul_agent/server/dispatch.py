@@ -138,7 +138,7 @@ class Dispatcher:
         """Whether a default or a stale read may be answered from the state as it is in this turn of the loop."""
         if stale:
             return self._has_heard_a_leader and self._settled()
-        return self._leadership.is_leader and self._consistency.holds and not self._is_leaving()
+        return self._consistency.holds and not self._is_leaving()
 
     def forwards_reads(self) -> bool:
         """Whether default reads are for another server."""

@@ -81,7 +81,7 @@ class Leadership(Protocol):
 
     @property
     def lease_valid(self) -> bool:
-        """Whether a default read may be answered now (promise P3)."""
+        """Whether this server leads and may answer a default read now (promise P3)."""
 
 
 class Membership(Protocol):

@@ -42,9 +42,13 @@ class Leadership:
         self.is_leader = leads
         self.leader_address = address
         self.last_contact_s = contact
-        self.lease_valid = lease
+        self.lease = lease
         self.verified = 0
         self.verify_error = None
+
+    @property
+    def lease_valid(self):
+        return self.is_leader and self.lease
 
     async def verify(self):
         self.verified += 1
@@ -326,7 +330,7 @@ def test_default_read_without_lease_is_confirmed_by_a_quorum():
 def test_lease_is_checked_after_the_answer_was_computed():
     leadership = leading()
     server = Server(leadership)
-    server.on_run = lambda: setattr(leadership, "lease_valid", False)
+    server.on_run = lambda: setattr(leadership, "lease", False)
     call(server, KVS_GET, GET)
     assert leadership.verified == 1
 

@@ -73,12 +73,8 @@ class LeaderLoop:
         self._running = TaskOwner(log)
         self._overflow = False
         self._task: asyncio.Task[None] | None = None
-        self._ready = False
-
-    @property
-    def ready(self) -> bool:
+        self.ready = False
         """Whether this server leads and has finished what must precede consistent reads."""
-        return self._ready
 
     def leadership(self, is_leader: bool, term: int) -> None:
         """Raft says that this server leads now, or no longer."""
@@ -125,7 +121,7 @@ class LeaderLoop:
             raise RPCError("timed out waiting to re-run leader actions") from None
 
     def _end(self) -> None:
-        self._ready = False
+        self.ready = False
         for done in self._reasserts:
             if not done.done():
                 done.set_exception(LeadershipLost())
@@ -154,13 +150,13 @@ class LeaderLoop:
                     self._log.error("leader duties failed, trying again", error=f"{type(error).__name__}: {error}")
                     await asyncio.sleep(RETRY_S)
         finally:
-            self._ready = False
+            self.ready = False
             await running.close()
 
     async def _establish_all(self) -> None:
         for step in self._establish:
             await step()
-        self._ready = True
+        self.ready = True
         self._later_due = True
         self._on_ready()
         self._begin(self._duties)
@@ -178,7 +174,7 @@ class LeaderLoop:
         """End the duties and establish them again; the state below them is another one."""
         if not self._reasserts:
             return
-        self._ready = False
+        self.ready = False
         await self._running.close()
         await self._establish_all()
         for done in self._reasserts:
@@ -202,7 +198,7 @@ class LeaderLoop:
         async with timeout(BARRIER_TIMEOUT_S):
             await self._proposer.barrier()
         self._measure("leader.barrier", loop.time() - began)
-        if not self._ready:
+        if not self.ready:
             await self._establish_all()
         await self._reassert()
         self._overflow = False
