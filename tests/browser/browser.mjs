@@ -5,9 +5,11 @@
  */
 
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { after, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 const { AGENT = "", MOVED = "", LARGE = "", SECURED = "", MANAGEMENT = "", CHROMIUM = "", MODULES = "" } = process.env;
 /** Packages live in a cache outside the repository. */
@@ -27,6 +29,7 @@ export const management = MANAGEMENT;
 export const MARKUP = `<x-evil></x-evil><img src=x onerror="evil()">"'&amp;`;
 export const PHONE = { viewport: { width: 375, height: 740 }, isMobile: true, hasTouch: true };
 
+const DELAY_MS = 700;
 const FLAGS = [
   "--disable-gpu",
   "--disable-quic",
@@ -52,6 +55,7 @@ const pending = new WeakMap();
 export function browse(name, use, options = {}) {
   test(name, async () => {
     const context = await browser.newContext({ viewport: { width: 1300, height: 900 }, locale: "en-GB", ...options });
+    if (process.env.DELAYS) await delayRequests(context, `${process.env.DELAYS} ${name}`);
     const page = await context.newPage();
     page.setDefaultTimeout(20_000);
     const complaints = [];
@@ -76,6 +80,15 @@ export function browse(name, use, options = {}) {
     } finally {
       await context.close();
     }
+  });
+}
+
+/** A third of the API's paths, chosen by `seed`, answer late, as on a busy machine. */
+function delayRequests(context, seed) {
+  return context.route("**/v1/**", async (route) => {
+    const choice = `${seed} ${route.request().method()} ${new URL(route.request().url()).pathname}`;
+    if (createHash("sha256").update(choice).digest()[0] % 3 === 0) await sleep(DELAY_MS);
+    await route.fallback();
   });
 }
 
@@ -136,7 +149,7 @@ export function deregister(node, what = {}) {
 export async function until(check, what) {
   for (const end = Date.now() + 10_000; Date.now() < end;) {
     if (await check()) return;
-    await new Promise((resolve) => void setTimeout(resolve, 50));
+    await sleep(50);
   }
   assert.fail(`not within 10 s: ${what}`);
 }
