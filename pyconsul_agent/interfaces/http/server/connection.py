@@ -431,6 +431,8 @@ class Connection(TimedProtocol):
             if item.stream is not None and not item.stream.complete:
                 self._refused = response.close = True
                 item.stream.discard()
+            if item.http10 and response.stream is not None:
+                response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
             keep_alive = item.keep_alive and not response.close
             accepts, method = item.headers.get("accept-encoding", ""), item.method
         if self._transport is None or self._closing:

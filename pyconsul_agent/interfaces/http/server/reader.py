@@ -232,7 +232,8 @@ class RequestReader:
         if expect is not None:
             if expect.lower() != "100-continue":
                 raise Refused(Response(417, close=True))
-            self._sink.continues()
+            if not head.http10:
+                self._sink.continues()
         self._upgrading = self._parser.should_upgrade() and head.method != "CONNECT"
         self.in_body = True
         self._sink.body_begins()

@@ -38,7 +38,7 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
     """
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
-        extra, body = b"Transfer-Encoding: chunked\r\n", b""
+        extra, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
         if accepts and accepts_gzip(accepts) and "Content-Encoding" not in response.headers:
             extra += b"Content-Encoding: gzip\r\n"
     elif (
@@ -54,6 +54,8 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
         extra = b"Content-Length: %d\r\n" % len(response.body)
     if not keep_alive:
         extra += b"Connection: close\r\n"
+    elif response.http10:
+        extra += b"Connection: keep-alive\r\n"  # else the client waits for the connection to end
     head = _head_of(response)
     if response.bare:
         return b"%s%s\r\n%s" % (head, extra, body), b""
@@ -69,9 +71,12 @@ async def chunks(response: Response, accepts: str) -> AsyncGenerator[bytes, None
         async for chunk in response.stream:
             data = packer.pack(chunk) if packer is not None else chunk
             # An empty chunk would end the body; yielded as nothing, it still lets the writer look around.
-            yield b"%x\r\n%s\r\n" % (len(data), data) if data else b""
+            yield b"%x\r\n%s\r\n" % (len(data), data) if data and not response.http10 else data
         tail = packer.finish() if packer is not None else b""
-        yield (b"%x\r\n%s\r\n" % (len(tail), tail) if tail else b"") + b"0\r\n\r\n"
+        if response.http10:
+            yield tail
+        else:
+            yield (b"%x\r\n%s\r\n" % (len(tail), tail) if tail else b"") + b"0\r\n\r\n"
     finally:
         await close_stream(response)
 
