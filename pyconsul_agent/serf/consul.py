@@ -19,6 +19,8 @@ OURS = "pyconsul"
 OUR_DEFAULT_BUILD = "1.10.11:"
 UNIQUE_ID_BUILD = (0, 8, 5)
 """From this build on two members of one joining list may not share an id."""
+WAN_PORT = 8302
+"""The default. At another port a member of the WAN pool looks like a server of that name without a WAN pool."""
 
 _BUILD = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
 _NUMBER = re.compile(r"[+-]?[0-9]{1,18}")
@@ -260,6 +262,9 @@ class LanRules:
             return None
         if datacenter != self.datacenter:
             return f"Member '{member.name}' part of wrong datacenter '{datacenter}'"
+        # compat: Consul takes it; the two pools then merge for good, and every later join fails on the doubled IDs.
+        if server and member.port == WAN_PORT and server.short_name != server.name and not server.wan_join_port:
+            return f"Member '{member.name}' is of the WAN pool: join its LAN port (8301 by default), not {WAN_PORT}"
         segment = member.tags.get("segment", "")
         if segment != self.segment:
             return f"Member '{member.name}' part of wrong segment '{segment}' (expected '{self.segment}')"
