@@ -11,7 +11,7 @@ import math
 
 from pyconsul_agent.raft.quorum import quorum_value
 from pyconsul_agent.raft.state import Peer, State
-from pyconsul_agent.raft.types import Role
+from pyconsul_agent.raft.types import LEADING
 
 
 def acknowledged(peer: Peer, sequence: int, sent_at: float) -> None:
@@ -25,7 +25,7 @@ def own_entry_committed(s: State) -> bool:
 
     While a restored snapshot is unproven, it is not known either: what is below it may be lost, or it.
     """
-    return s.role is Role.LEADER and s.commit_index >= s.term_start and not s.unproven
+    return s.role is LEADING and s.commit_index >= s.term_start and not s.unproven
 
 
 def valid(s: State, now: float) -> bool:

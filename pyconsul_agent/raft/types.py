@@ -55,6 +55,10 @@ class Role(enum.Enum):
     LEADER = "Leader"
 
 
+LEADING = Role.LEADER
+"""For what every read asks: in Python 3.11 the member of an enum takes as long to look up as three calls."""
+
+
 @record
 class Refusal:
     """A vote that was asked for in `asked_in_term` and not granted by one who is in `term`."""

@@ -60,7 +60,6 @@ class Consistency:
         self.ready = ready
         self._wait = wait
 
-    @property
     def holds(self) -> bool:
         """Whether an answer computed in this turn of the loop is current for sure, without asking anybody."""
         return self.ready() and self.leadership.lease_valid

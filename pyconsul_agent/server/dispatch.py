@@ -138,7 +138,7 @@ class Dispatcher:
         """Whether a default or a stale read may be answered from the state as it is in this turn of the loop."""
         if stale:
             return self._has_heard_a_leader and self._settled()
-        return self._consistency.holds and not self._is_leaving()
+        return self._consistency.holds() and not self._is_leaving()
 
     def forwards_reads(self) -> bool:
         """Whether default reads are for another server."""
@@ -186,7 +186,7 @@ class Dispatcher:
             # The common case, spelled out: thousands of blocked reads keep every frame between here and their wait.
             try:
                 reply = await endpoint.run(request)
-                if not self._consistency.holds:
+                if not self._consistency.holds():
                     await self._consistency.confirm()
                 return self._with_meta(method, reply)
             except RPCError as error:
@@ -255,7 +255,7 @@ class Dispatcher:
             reply = await endpoint.run(request)
         except NotLeader as error:
             raise NotProven from error
-        if not request.allow_stale and not consistency.holds:
+        if not request.allow_stale and not consistency.holds():
             await consistency.confirm()
         return self._with_meta(method, reply)
 

@@ -23,7 +23,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RaftError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import Answer, Change, Event, Outgoing, Ready, Refusal, Reply, Role
+from pyconsul_agent.raft.types import LEADING, Answer, Change, Event, Outgoing, Ready, Refusal, Reply, Role
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_of
 from pyconsul_agent.runtime.raft.disk import Persister
@@ -211,7 +211,7 @@ class RaftNode:
     @property
     def is_leader(self) -> bool:
         """Whether this server leads, as far as it knows, and has its state."""
-        return self.running and self._raft.role is Role.LEADER and self._disk.restored.is_set()
+        return self.running and self._raft.role is LEADING and self._disk.restored.is_set()
 
     @property
     def leader_address(self) -> str:
@@ -224,7 +224,7 @@ class RaftNode:
         return self._raft.leader_id if self._leader_is_able() else ""
 
     def _leader_is_able(self) -> bool:
-        return self.running and (self._raft.role is not Role.LEADER or self._disk.restored.is_set())
+        return self.running and (self._raft.role is not LEADING or self._disk.restored.is_set())
 
     @property
     def last_contact_s(self) -> float | None:
