@@ -33,7 +33,7 @@ from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.body import BodyStream, cut_off
 from pyconsul_agent.interfaces.http.server.forwarded import ForwardedReads
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, taken_whole
-from pyconsul_agent.interfaces.http.server.key_reads import BEGINNING, KeyReads
+from pyconsul_agent.interfaces.http.server.key_reads import KeyReads, names_one_key
 from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites
 from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -75,7 +75,7 @@ class Shared(Protocol):
         """A counted connection has ended."""
 
     def cached_answer(self, head: Head) -> bytes | None:
-        """The last answer to this request under the present date, if it would be the same now."""
+        """The last answer to this request under the present date, if it would be the same now; counted as a hit."""
 
     def date(self) -> bytes:
         """The Date header's value."""
@@ -174,11 +174,13 @@ class Connection(TimedProtocol):
             return
         reader, first = self._reader, not self._busy and not self._waiting
         alone = first and (reader is None or reader.between)
-        if alone and data.startswith(BEGINNING) and self._take_key_read(data):
-            return
-        if alone and (head := self._server.cache.find(data)) is not None:
-            self._answer_cached(head)
-            return
+        if alone:
+            head = self._server.cache.find(data)
+            if (head is None or head.of_one_key) and self._take_key_read(data):
+                return
+            if head is not None:
+                self._answer_cached(head)
+                return
         if reader is None:
             server = self._server
             writes = server.writes if alone and self._writable and server.recorder is None else None
@@ -222,6 +224,7 @@ class Connection(TimedProtocol):
         if isinstance(target, Target) and "expect" not in head.headers:
             head.cacheable = self._server.pipeline.is_cacheable(target, self._request(head, target))
             if head.cacheable:
+                head.of_one_key, head.stale = names_one_key(data), "stale" in (target.query or ())
                 self._server.cache.keep(data, head)
 
     def _answer_cached(self, head: Head) -> None:
@@ -234,9 +237,6 @@ class Connection(TimedProtocol):
         if self._server.recorder is not None and isinstance(head.target, Target):
             self._server.recorder(self._request(head, head.target))(int(answer.split(b" ", 2)[1]))
         self._transport.write(answer)
-        if isinstance(head.target, Target) and head.target.route is not None:
-            hits, pattern = self._server.pipeline.cache_hits, head.target.route.pattern
-            hits[pattern] = hits.get(pattern, 0) + 1
         self._expect(self._server.timeouts.idle_s)
 
     def _accept(self, data: bytes, head: Head, raw_target: str) -> bool:

@@ -58,7 +58,7 @@ class CachedAnswer:
             start, name, rest = self.before.partition(_LAST_CONTACT)
             if name:
                 self.before = b"%b%b%d%b" % (start, name, contact_ms, rest[rest.index(b"\r") :])
-        return b"%b%b%b" % (self.before, date, self.after)
+        return b"".join((self.before, date, self.after))
 
 
 class Head:
@@ -76,9 +76,11 @@ class Head:
         "keep_alive",
         "length",
         "method",
+        "of_one_key",
         "read",
         "reloads",
         "size",
+        "stale",
         "stream",
         "target",
         "url",
@@ -90,6 +92,8 @@ class Head:
         self.read: PlainRead[Response] | None = None
         self.reloads = 0
         self.cacheable = False
+        self.of_one_key = self.stale = False
+        """Set when it is cached: whether `key_reads` may take it, and whether it has `?stale`."""
         self.headers: Mapping[str, str] = {}
         self.head_size = 0
         self.hosts = 0

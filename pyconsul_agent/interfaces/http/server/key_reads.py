@@ -29,7 +29,6 @@ from pyconsul_agent.wire import gojson
 from pyconsul_agent.wire.plain_reads import decode_key_reply, key_call, split_key_call
 
 ROUTE = "/v1/kv/"
-BEGINNING = b"GET /v1/kv/"
 ENTRIES_MAX = 512
 """Of forms, and of recent requests."""
 BODY_BYTES_MAX = 8 * 1024
@@ -37,9 +36,14 @@ BODY_BYTES_MAX = 8 * 1024
 
 _SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:raw|stale|dc|token)(?:=[\w-]*+)?"
-_KEY = re.compile(rb"%b(?:/%b)*+/?(?=(?:\?%b(?:&%b)*+)? )" % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER))
+_KEY = re.compile(rb"GET /v1/kv/(%b(?:/%b)*+/?)(?=(?:\?%b(?:&%b)*+)? )" % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER))
 _NUMBERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
 _SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
+
+
+def names_one_key(data: bytes) -> bool:
+    """Whether the request line is one for this path."""
+    return _KEY.match(data) is not None
 
 
 @record
@@ -87,7 +91,7 @@ class KeyReads:
         """False, in both: not for this path."""
 
     def take(self, data: bytes, done: Done) -> bytes | bool:
-        """The answer to a request that starts with BEGINNING; else whether it was forwarded, for `done` to be told."""
+        """The answer to a request; else whether it was forwarded, for `done` to be told."""
         pipeline, reads = self._pipeline, self._reads
         if self._reloads != pipeline.reloads:
             self._reloads = pipeline.reloads
@@ -149,9 +153,8 @@ class KeyReads:
     def _parse(self, data: bytes) -> _KeyRead | bool:
         if len(data) > self._cache.bytes_max:
             return False
-        key = _KEY.match(data, len(BEGINNING))
+        key = _KEY.match(data)
         if key is None:
-            self._remember(data, False)
             return False
         rest = data[key.end() :]
         form = self._forms.get(rest)
@@ -162,7 +165,7 @@ class KeyReads:
             if len(self._forms) >= ENTRIES_MAX:
                 self._forms.clear()
             form = self._forms[rest] = self._form(*parsed) or False
-        read = isinstance(form, _Form) and _KeyRead(form, key[0])
+        read = isinstance(form, _Form) and _KeyRead(form, key[1])
         self._remember(data, read)
         return read
 

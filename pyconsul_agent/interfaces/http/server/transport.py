@@ -153,15 +153,17 @@ class HTTPServer:
         self._limit = limit if limit > 0 else CONNECTIONS_MAX
 
     def cached_answer(self, head: Head) -> bytes | None:
-        """The last answer to this request under the present date, if it would be the same now."""
+        """The last answer to this request under the present date, if it would be the same now; counted as a hit."""
         answer, target = head.answer, head.target
-        if answer is None or answer.stamp is None or not isinstance(target, Target) or target.query is None:
+        if answer is None or answer.stamp is None or not isinstance(target, Target):
             return None
-        if self.pipeline.stamp(target, head.headers) != answer.stamp:
+        if target.route is None or self.pipeline.stamp(target, head.headers) != answer.stamp:
             return None
-        if target.query.pairs and "stale" in target.query and self.pipeline.reads is not None:
+        hits, pattern = self.pipeline.cache_hits, target.route.pattern
+        hits[pattern] = hits.get(pattern, 0) + 1
+        if head.stale and self.pipeline.reads is not None:
             return answer.dated(self.date(), self.pipeline.reads.last_contact())
-        return b"%s%s%s" % (answer.before, self.date(), answer.after)
+        return b"".join((answer.before, self.date(), answer.after))
 
     def date(self) -> bytes:
         """The Date header's value, made once a second."""
