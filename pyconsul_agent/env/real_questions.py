@@ -17,6 +17,9 @@ from pyconsul_agent.env.base import V4_IN_V6, Address, as_ipv4
 DRAIN_MAX = 64
 """Datagrams read in one wake-up, so that the rest of the process has its turn."""
 
+BATCH_MAX = 16
+"""Datagrams that are read, then answered, then sent: that costs less processor time than one after the other."""
+
 HANDED_OVER = 4
 """One that is not answered on the spot counts for so many: the work of answering it follows."""
 
@@ -47,10 +50,10 @@ class RealQuestions:
         self._receive = receive
         self._local: Address = sock.getsockname()[:2]
         self._closed = False
-        everywhere = self._local[0] in WILDCARDS
-        if everywhere:
+        self._everywhere = self._local[0] in WILDCARDS
+        if self._everywhere:
             ask_for_local_address(sock)
-        loop.add_reader(sock.fileno(), self._drain_everywhere if everywhere else self._drain)
+        loop.add_reader(sock.fileno(), self._drain)
 
     @property
     def local(self) -> Address:
@@ -75,43 +78,36 @@ class RealQuestions:
             self.dropped += 1
 
     def _drain(self) -> None:
-        recvfrom, sendto, quick = self._socket.recvfrom, self._socket.sendto, self._quick
-        left = DRAIN_MAX
+        quick, left = self._quick, DRAIN_MAX
         while left > 0 and not self._closed:
-            left -= 1
+            batch = self._read()
+            left = left - BATCH_MAX if len(batch) == BATCH_MAX else 0
+            answers = []
+            for data, from_, ancillary in batch:
+                if (answer := quick(data)) is not None:
+                    answers.append((answer, from_, ancillary))
+                elif not self._closed:
+                    self._hand_over(data, from_, ancillary)
+                    left -= HANDED_OVER - 1
+            for answer, to, ancillary in answers:
+                self._send(answer, to, ancillary)
+
+    def _read(self) -> list[tuple[bytes, Any, Any]]:
+        """Datagrams that wait, each with its sender and the ancillary data for its answer."""
+        batch: list[tuple[bytes, Any, Any]] = []
+        for _ in range(BATCH_MAX):
             try:
-                data, from_ = recvfrom(DATAGRAM_BYTES_MAX)
+                if self._everywhere:
+                    data, ancillary, _, from_ = self._socket.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
+                    batch.append((data, from_, answer_from(ancillary)))
+                else:
+                    data, from_ = self._socket.recvfrom(DATAGRAM_BYTES_MAX)
+                    batch.append((data, from_, None))
             except (BlockingIOError, InterruptedError):
-                return
+                break
             except OSError:  # an ICMP answer to something sent earlier; the next read goes on
                 continue
-            answer = quick(data)
-            if answer is None:
-                self._hand_over(data, from_, None)
-                left -= HANDED_OVER - 1
-                continue
-            try:
-                sendto(answer, from_)
-            except OSError:
-                self.dropped += 1
-
-    def _drain_everywhere(self) -> None:
-        left = DRAIN_MAX
-        while left > 0 and not self._closed:
-            left -= 1
-            try:
-                data, ancillary, _, from_ = self._socket.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
-            except (BlockingIOError, InterruptedError):
-                return
-            except OSError:
-                continue
-            back = answer_from(ancillary)
-            answer = self._quick(data)
-            if answer is None:
-                self._hand_over(data, from_, back)
-                left -= HANDED_OVER - 1
-            else:
-                self._send(answer, from_, back)
+        return batch
 
     def _hand_over(self, data: bytes, from_: Any, ancillary: Any) -> None:
         self._receive(data, (as_ipv4(from_[0]), from_[1]), lambda reply: self._send(reply, from_, ancillary))
