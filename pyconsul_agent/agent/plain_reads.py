@@ -6,8 +6,8 @@ HTTP and DNS answer it with a pure function of the request and the reply. The ge
 
 1. **At a server that may answer** (a leader within its lease, or any server for a stale read) a key is answered from
    its row, and other reads from kept bytes while the state's stamp is the same. Lease, stamp and the caller's rights
-   are checked for each request, after it came and in the turn of the loop that answers it. A restore changes every
-   stamp.
+   are checked for each request, after it came and in the turn of the loop that makes its answer. A restore changes
+   every stamp.
 2. **Elsewhere every request is forwarded**, as the same bytes that the general path sends. Nothing is answered from
    memory: only the work of showing a reply is saved, when it equals the last one byte for byte.
 3. **Equal calls of one turn share one call.** Equal bytes mean the same token. The call leaves after its last asker

@@ -451,6 +451,6 @@ class Raft:
     def lease_valid(self, now: float) -> bool:
         """Whether this leader may answer a default read without a round (promise P3).
 
-        Ask again just before the answer is written: it must still be so then.
+        Ask in the turn of the loop that reads the state for the answer.
         """
         return lease.valid(self._s, now)

@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from pyconsul_agent.interfaces.dns.server import DNSServer
+from pyconsul_agent.interfaces.http.server.answer_batch import ANSWERS_MAX
 from pyconsul_agent.interfaces.http.server.connection import Connection
 from pyconsul_agent.runtime.rpc.shared_reads import BATCH_CALLS_MAX
 from pyconsul_agent.server import plain_reads
@@ -263,5 +264,34 @@ def test_more_different_reads_than_a_batch_holds_get_each_its_own_answer(counts)
             answers = await asyncio.gather(*(lines[number].get(f"/v1/kv/many/{number}?raw") for number in numbers))
             assert [int(answer.body) for answer in answers] == list(numbers)
         assert +counts == {"calls": len(numbers)}
+
+    example(scenario)
+
+
+def test_more_answers_than_a_batch_holds_reach_each_its_own_client_also_after_a_half_close():
+    async def scenario(site):
+        lines = [await site.line(site.leader) for _ in range(2 * ANSWERS_MAX + 3)]
+        for number in range(len(lines)):
+            await site.api.ok(f"PUT /v1/kv/many/{number}", b"%d" % number)
+        await lines[0].warm("/v1/kv/a?raw")
+        site.leader.process.stall(0.05)
+        for number, line in enumerate(lines):
+            line.send(f"/v1/kv/many/{number}?raw")
+            line.writer.write_eof()
+        for number, line in enumerate(lines):
+            assert int((await line.answer()).body) == number and await line.reader.read() == b""
+
+    example(scenario)
+
+
+def test_an_answer_that_waits_in_a_batch_is_not_overtaken():
+    async def scenario(site):
+        line = await site.line(site.leader)
+        await line.warm("/v1/kv/none?raw")
+        *_, connection = site.leader.agent._http._connections
+        for each in ("/v1/kv/a?raw", "/v1/kv/none?raw"):  # two reads of the socket in one turn, as uvloop makes them
+            connection.data_received(f"GET {each} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        assert (await line.answer()).body == b"1"
+        assert (await line.answer()).status == 404
 
     example(scenario)

@@ -238,7 +238,7 @@ class RaftNode:
 
     @property
     def lease_valid(self) -> bool:
-        """Whether a default read may be answered now (promise P3); ask again just before answering."""
+        """Whether a default read may be answered now (promise P3); ask in the turn that reads the state."""
         return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())
 
     @property

@@ -113,7 +113,7 @@ class Connection(TimedProtocol):
         self._waiting: list[Head | Response] = []
         self._task: asyncio.Task[None] | None = None
         self._busy = False
-        """Whether the task runs, or a forwarded read or a plain write is under way."""
+        """Whether the task runs, or a request without one is under way."""
         self._refused = False
         self._dropped = 0
         self._closing = False
@@ -184,7 +184,7 @@ class Connection(TimedProtocol):
         if reader is None:
             server = self._server
             writes = server.writes if alone and self._writable and server.recorder is None else None
-            if writes is not None and writes.take(data, self._forwarded):
+            if writes is not None and writes.take(data, self._done):
                 self._busy, self._deadline = True, NEVER
                 return
             if alone and (parsed := server.cache.parse(data)) is not None and self._accept(data, *parsed):
@@ -209,7 +209,7 @@ class Connection(TimedProtocol):
         server = self._server
         if server.keys is None or server.recorder is not None or not self._writable or self._transport is None:
             return False
-        answer = server.keys.take(data, self._forwarded)
+        answer = server.keys.take(data, self._done)
         if isinstance(answer, bytes):
             self._transport.write(answer)
             self._expect(server.timeouts.idle_s)
@@ -375,12 +375,12 @@ class Connection(TimedProtocol):
         server = self._server
         if server.forwarded is None or server.recorder is not None or not self._writable:
             return False
-        if server.forwarded.forward(item, self._forwarded):
+        if server.forwarded.forward(item, self._done):
             self._busy, self._deadline = True, NEVER
         return self._busy
 
-    def _forwarded(self, answer: bytes | Head) -> None:
-        """A forwarded read or a plain write has ended: a `forwarded.Done`."""
+    def _done(self, answer: bytes | Head) -> None:
+        """A request without a task has its answer, or needs the task after all: a `forwarded.Done`."""
         self._busy = False
         if self._closing or self._transport is None or self._transport.is_closing():
             return

@@ -13,7 +13,9 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.agent.plain_reads import Reads
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
 from pyconsul_agent.interfaces.http.server.forwarded import Done, ForwardedReads
 from pyconsul_agent.interfaces.http.server.head import Head, milliseconds
@@ -78,28 +80,34 @@ class KeyReads:
     """Of one HTTP server."""
 
     def __init__(
-        self, reads: Reads, others: ForwardedReads, pipeline: Pipeline, cache: RequestCache, date: Callable[[], bytes]
+        self,
+        reads: Reads,
+        others: ForwardedReads,
+        pipeline: Pipeline,
+        cache: RequestCache,
+        date: Callable[[], bytes],
+        log: Log,
     ) -> None:
         self._reads = reads
         self._others = others
         self._pipeline = pipeline
         self._cache = cache
         self._date = date
+        self._batch = AnswerBatch(log)
         self._reloads = pipeline.reloads
         self._forms: dict[bytes, _Form | bool] = {}
         self._recent: dict[bytes, _KeyRead | bool] = {}
         """False, in both: not for this path."""
 
     def take(self, data: bytes, done: Done) -> bytes | bool:
-        """The answer to a request; else whether it was forwarded, for `done` to be told."""
+        """The answer to a request; else whether it was taken, for `done` to be told later."""
         pipeline, reads = self._pipeline, self._reads
         if self._reloads != pipeline.reloads:
             self._reloads = pipeline.reloads
             self._forms.clear()
             self._recent.clear()
-        read = self._recent.get(data)
-        if read is None:
-            read = self._parse(data)
+        recent = self._recent.get(data)
+        read = self._parse(data) if recent is None else recent
         if not isinstance(read, _KeyRead):
             return False
         form = read.form
@@ -114,6 +122,9 @@ class KeyReads:
         if answer is None:
             return False
         pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
+        if recent is None:
+            self._batch.add(done, answer)
+            return True
         return answer
 
     def _answer(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:

@@ -76,7 +76,7 @@ class HTTPServer:
         self.keys: KeyReads | None = None
         if pipeline.reads is not None and plain_handlers:
             self.forwarded = ForwardedReads(pipeline.reads, plain_handlers, pipeline, self.cache, self.date)
-            self.keys = KeyReads(pipeline.reads, self.forwarded, pipeline, self.cache, self.date)
+            self.keys = KeyReads(pipeline.reads, self.forwarded, pipeline, self.cache, self.date, log)
 
     async def start(
         self,
