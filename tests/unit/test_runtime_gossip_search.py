@@ -45,3 +45,18 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
     with World(seed=4) as world:
         world.run(scenario(world))
     assert [local_question.answered(data, [b"id-a"], NONCE) for data in answers] == [(advertised, 8301)]
+
+
+def test_an_agent_that_stops_before_it_has_started_leaves_its_list_of_servers_alone():
+    async def scenario(world):
+        env, path = make_env(world, world.host("10.0.0.1")), "/data/serf/servers.json"
+        env.files.make_dirs("/data/serf")
+        env.files.write_atomic(path, b"as it was")
+        options = SearchOptions(
+            own_id="a", datacenter="dc1", address=("10.0.0.1", 8301), is_server=False, data_dir="/data"
+        )
+        await ServerSearch(None, env, Recorder(), options, lambda: True).stop()
+        assert env.files.read(path, bytes_max=100) == b"as it was"
+
+    with World(seed=4) as world:
+        world.run(scenario(world))

@@ -64,6 +64,7 @@ class ServerSearch:
         self._stored = b""
         self._search = self._search_with(Memory())
         self._looks = False
+        self._started = False
         self._tasks = TaskOwner(log)
         self._news = asyncio.Event()
         self._voice: Datagrams | None = None
@@ -87,6 +88,7 @@ class ServerSearch:
 
     async def start(self) -> None:
         """Begin to look; the pool has started."""
+        self._started = True
         if self._options.on_network:
             await self._open()
         self._tasks.start(self._run(), "search for servers")
@@ -97,7 +99,8 @@ class ServerSearch:
         for socket in (self._voice, self._ear):
             if socket is not None:
                 socket.close()
-        await self._save()
+        if self._started:  # else the file may know more than we do
+            await self._save()
 
     def leave(self) -> None:
         """This agent leaves on purpose."""
