@@ -88,6 +88,7 @@ class Router:
         """Call a server. Raises RPCError with the text of the original; NoServers when none is known."""
         is_read = isinstance(request, QueryOptions)
         first_attempt = self._clock.monotonic()
+        unreached: tuple[ServerAddress, ...] = ()
         while True:
             server = self._list.first
             if server is None:
@@ -98,7 +99,13 @@ class Router:
                 return await self._pool.call(server, method, request)
             except RPCError as error:
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
-                if not self.retries(server, error, self._clock.monotonic() - first_attempt, is_read=is_read):
+                held_s = self._clock.monotonic() - first_attempt
+                again = self.retries(server, error, held_s, is_read=is_read)
+                if netrpc.is_unsent(str(error)) and held_s < self._hold_timeout_s:
+                    unreached += (server,)
+                    if self._list.first not in (None, *unreached):
+                        continue  # compat: Consul fails a call to a stopped server, though others would answer
+                if not again:
                     raise
             await asyncio.sleep(self._random.uniform(0.0, self._hold_timeout_s / JITTER_FRACTION))
 

@@ -229,7 +229,7 @@ class Dispatcher:
             except (NoLeader, LeaderNotTracked) as error:
                 failure: RPCError = error
             except RPCError as error:
-                unsent = str(error).startswith(netrpc.CLIENT_PREFIX)  # the leader has died, and raft does not know yet
+                unsent = netrpc.is_unsent(str(error))  # the leader has died, and raft does not know yet
                 if not unsent and not netrpc.is_retryable(str(error), is_read=endpoint.method.is_read):
                     raise
                 failure = error

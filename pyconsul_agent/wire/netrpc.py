@@ -271,6 +271,11 @@ def is_eof(text: str) -> bool:
     return text == EOF or text.endswith(": EOF") or "stream closed" in text or "session shutdown" in text
 
 
+def is_unsent(text: str) -> bool:
+    """Whether an error says that the call never left this agent."""
+    return text.startswith(CLIENT_PREFIX)
+
+
 def is_retryable(text: str, *, is_read: bool) -> bool:
     """Whether the same call may be made again: nothing can have been done, or doing it twice does no harm."""
     return NO_LEADER in text or RECHUNK in text or (is_read and is_eof(text))

@@ -121,6 +121,7 @@ def make_router(pool, *servers, **options):
 GET = KeyRequest(key=b"a")
 FOUND = IndexedDirEntries(index=5)
 EOF = RPCError("rpc error making call: EOF")
+REFUSED = RPCError("rpc error getting client: failed to get conn: dial tcp 10.0.0.1:8300: connect: connection refused")
 NO_LEADER = RPCError("rpc error making call: No cluster leader")
 DENIED = RPCError("rpc error making call: Must provide node")
 
@@ -141,6 +142,24 @@ def test_no_servers():
     error = outcome(make_router(Pool())).error
     assert isinstance(error, NoServers)
     assert str(error) == "No known Consul servers"
+
+
+@pytest.mark.parametrize("call", [(KVS_GET, GET), (KVS_APPLY, KVSRequest())], ids=["read", "write"])
+def test_a_call_that_never_left_goes_to_the_next_server_at_once(call):
+    pool = Pool(srv1=[REFUSED], srv2=[REFUSED], srv3=[FOUND])
+    result = outcome(make_router(pool, ONE, TWO, THREE), *call)
+    assert result.reply == FOUND and result.waited < 0.004
+
+
+def test_servers_that_refuse_connections_are_tried_once_each():
+    pool = Pool(srv1=[REFUSED], srv2=[REFUSED])
+    assert outcome(make_router(pool, ONE, TWO)).error is REFUSED
+    assert [name for name, _ in pool.calls] == ["srv1", "srv2"]
+
+
+def test_no_further_server_is_dialed_after_the_hold_timeout():
+    pool = Pool(srv1=[REFUSED], srv2=[FOUND])
+    assert outcome(make_router(pool, ONE, TWO, hold_timeout_s=0.0005)).error is REFUSED
 
 
 def test_read_is_repeated_at_the_next_server_after_eof():
