@@ -222,3 +222,8 @@ def test_a_refusal_is_one_line_and_exit_code_1():
     )
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == "start: no-such-program is neither a command of pyconsul nor a program of this image\n"
+
+
+@pytest.mark.parametrize("before", [(), ("consul",), ("pyconsul",)])
+def test_no_command_runs_as_pid_1(before):
+    assert command(*before, "monitor", is_init=True) == ["pyconsul-init", "pyconsul", "monitor"]
