@@ -227,3 +227,13 @@ def test_a_refusal_is_one_line_and_exit_code_1():
 @pytest.mark.parametrize("before", [(), ("consul",), ("pyconsul",)])
 def test_no_command_runs_as_pid_1(before):
     assert command(*before, "monitor", is_init=True) == ["pyconsul-init", "pyconsul", "monitor"]
+
+
+def test_an_agent_that_is_started_by_the_programs_name_reads_the_configuration_in_the_environment():
+    host = Host({"CONSUL_LOCAL_CONFIG": '{"acl": {"enabled": true}}'})
+    made = start.command_of(["consul", "agent", "-config-dir=/consul/config"], host)
+    assert made.local == "/dev/shm/pyconsul-local.json"
+    assert made.command == [
+        "pyconsul", "agent", "-config-file=/opt/pyconsul/official.json", "-config-dir=/consul/config",
+        f"-config-file={made.local}",
+    ]  # fmt: skip
