@@ -237,3 +237,18 @@ def test_an_agent_that_is_started_by_the_programs_name_reads_the_configuration_i
         "pyconsul", "agent", "-config-file=/opt/pyconsul/official.json", "-config-dir=/consul/config",
         f"-config-file={made.local}",
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("line", "is_used"),
+    [
+        ("-server", True),
+        ("agent -server", True),
+        ("agent -dev -data-dir /consul/data/", True),
+        ("agent -dev", False),
+        ("agent -data-dir /srv", False),
+        ("-server --data-dir=/srv", False),
+    ],
+)
+def test_the_volume_must_be_writable_only_for_an_agent_that_uses_it(line, is_used):
+    assert start.command_of(line.split(), Host()).uses_data == is_used
