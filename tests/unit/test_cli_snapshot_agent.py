@@ -115,3 +115,15 @@ def test_only_a_management_token_can_tell_that_a_cluster_is_empty(tmp_path, poli
     code, _, err = run(cluster, tmp_path, "-restore")
     assert (code, cluster.restored) == (0, restored)
     assert ("without global-management" in err) == (not restored)
+
+
+def test_a_new_archive_is_the_newest_also_when_the_clock_is_behind(tmp_path):
+    for name in ("consul-29990101T000000Z.snap", "consul-99999999T999999Z.snap"):
+        (tmp_path / name).write_bytes(b"old")
+    code, _, err = run(Cluster(), tmp_path, "-retain=1")
+    assert code == 0
+    assert "The clock is behind consul-29990101T000000Z.snap" in err
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {
+        "consul-29990101T000001Z.snap": ARCHIVE,
+        "consul-99999999T999999Z.snap": b"old",
+    }

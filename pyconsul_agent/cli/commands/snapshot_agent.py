@@ -24,6 +24,7 @@ from pyconsul_agent.wire.gotypes import parse_duration
 
 NAME = re.compile(r"consul-\d{8}T\d{6}Z\.snap")
 """Only such files are ever removed."""
+NAME_FORMAT = "consul-%Y%m%dT%H%M%SZ.snap"
 RETRY_S = 10.0
 """After a failure, if the interval is not shorter: most of them are an election."""
 NEW_CLUSTER_WAIT_S = 60.0
@@ -35,16 +36,33 @@ class Told(Exception):
 
 def archives(folder: str) -> list[str]:
     """Paths of the archives that this command made there, the oldest first. Raises OSError."""
-    return sorted(os.path.join(folder, name) for name in os.listdir(folder) if NAME.fullmatch(name))
+    return sorted(os.path.join(folder, name) for name in os.listdir(folder) if time_of(name) is not None)
 
 
 def name_at(now: float) -> str:
     """An archive's name; names sort by time."""
-    return f"consul-{datetime.datetime.fromtimestamp(now, datetime.UTC):%Y%m%dT%H%M%SZ}.snap"
+    return datetime.datetime.fromtimestamp(now, datetime.UTC).strftime(NAME_FORMAT)
+
+
+def time_of(name: str) -> float | None:
+    """The time in an archive's name, None for any other name."""
+    try:
+        moment = datetime.datetime.strptime(name, NAME_FORMAT).replace(tzinfo=datetime.UTC)
+    except ValueError:
+        return None
+    return moment.timestamp() if NAME.fullmatch(name) else None
 
 
 def save(context: Context, folder: str, retain: int, now: float) -> bool:
     """Save one archive and remove the oldest that are too many; whether it was saved."""
+    try:
+        newest = max((time_of(name) or 0 for name in os.listdir(folder)), default=0)
+    except OSError as error:
+        context.complain(f"Error reading {folder}: {error.strerror}")
+        return False
+    if newest > now:  # retention and restore go by the order of the names
+        context.complain(f"The clock is behind {name_at(newest)}: the new archive is named a second later")
+        now = newest + 1
     path = os.path.join(folder, name_at(now))
     if save_to(context, path) != 0:
         return False
