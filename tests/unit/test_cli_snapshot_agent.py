@@ -6,6 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.cli.commands.snapshot_agent import archives, name_at
+from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
@@ -127,3 +128,14 @@ def test_a_new_archive_is_the_newest_also_when_the_clock_is_behind(tmp_path):
         "consul-29990101T000001Z.snap": ARCHIVE,
         "consul-99999999T999999Z.snap": b"old",
     }
+
+
+def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeypatch):
+    def refused(*_):
+        raise APIError("connection refused")
+
+    monkeypatch.setattr(API, "get", refused)
+    monkeypatch.setattr("time.sleep", lambda _: monkeypatch.undo())
+    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    cluster = Cluster()
+    assert (run(cluster, tmp_path, "-restore")[0], cluster.restored) == (0, [ARCHIVE])

@@ -99,11 +99,14 @@ def _is_new(context: Context, saved_index: int) -> bool:
     api = context.api()
     deadline = time.monotonic() + NEW_CLUSTER_WAIT_S
     while True:
-        keys = api.get("/v1/kv/", {"keys": "", "separator": "/"})
-        if keys.status in (200, 404):
+        try:
+            keys = api.get("/v1/kv/", {"keys": "", "separator": "/"})
+            if keys.status != 404:
+                keys.expect_ok()
             break
-        if time.monotonic() > deadline:
-            keys.expect_ok()
+        except APIError:  # the agent may not listen yet, or have no leader
+            if time.monotonic() > deadline:
+                raise
         time.sleep(1)
     services = api.get("/v1/catalog/services").expect_ok()
     if (keys.status == 200 and keys.json()) or services.json().keys() - {"consul"}:
