@@ -105,3 +105,18 @@ def test_what_is_no_servers_directory_or_in_use_is_refused(tmp_path):
     finally:
         unlock()
     assert recover()[2].startswith("Missing DATA_DIR argument")
+
+
+@pytest.mark.parametrize(
+    ("peer", "text"),
+    [
+        ("s2=10.0.0.2:8300", f"-peer s2 is no voter that these directories know. They know: {IDS[0]}, {IDS[1]}"),
+        (f"{IDS[1]}=10.0.0.2", '"10.0.0.2" is not of the form IP:port'),
+    ],
+)
+def test_a_mistyped_peer_is_refused(tmp_path, peer, text):
+    path = server(tmp_path, 1, term=3, index=9)
+    code, _, err = recover("-yes", f"-peer={peer}", path)
+    assert code == 1
+    assert text in err
+    assert not (Path(path) / "raft" / "peers.json").exists()

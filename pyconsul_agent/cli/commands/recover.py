@@ -100,6 +100,11 @@ def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[st
         return "Two of these directories have one node ID: one is a copy. Name the one that ran last"
     if strangers := [one.data_dir for one in survivors if not one.address]:
         return f"Never a voter, or removed since: {', '.join(strangers)}. Leave it out; it can join as a new server"
+    for name, address in others.items():
+        if all(name not in one.voters for one in survivors):
+            return f"-peer {name} is no voter that these directories know. They know: {', '.join(best.voters)}"
+        if not _is_address(address):
+            return f'-peer {name}: "{address}" is not of the form IP:port'
     present = {*names, *others} & best.voters.keys()
     if 2 * len(present) > len(best.voters):
         return (
@@ -107,6 +112,11 @@ def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[st
             "and nothing is lost"
         )
     return ""
+
+
+def _is_address(text: str) -> bool:
+    host, _, port = text.rpartition(":")
+    return bool(host) and port.isdecimal() and 0 < int(port) < 1 << 16
 
 
 def _agreed(context: Context) -> bool:
