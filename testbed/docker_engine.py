@@ -8,6 +8,7 @@ import json
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs
 
 
 def container(
@@ -50,7 +51,8 @@ class FakeEngine:
         self.path, self.version = path, version
         self.running: dict[str, dict[str, Any]] = {}
         self.asked: list[str] = []
-        self._watchers: set[asyncio.StreamWriter] = set()
+        self._watchers: dict[asyncio.StreamWriter, dict[str, list[str]]] = {}
+        """Each with its filters."""
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
@@ -76,20 +78,26 @@ class FakeEngine:
         del self.running[f"id-{name}"]
         self._tell("die", f"id-{name}")
 
-    def _tell(self, what: str, identity: str) -> None:
-        for writer in self._watchers:
-            writer.write(json.dumps({"Type": "container", "Action": what, "Actor": {"ID": identity}}).encode() + b"\n")
+    def disconnect(self, name: str) -> None:
+        """A container loses its networks."""
+        self.running[f"id-{name}"]["NetworkSettings"] = {"Ports": {}, "Networks": {}}
+        self._tell("disconnect", "bridge", kind="network")
+
+    def _tell(self, what: str, identity: str, *, kind: str = "container") -> None:
+        for writer, filters in self._watchers.items():
+            if kind in filters["type"] and what in filters["event"]:
+                writer.write(json.dumps({"Type": kind, "Action": what, "Actor": {"ID": identity}}).encode() + b"\n")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
-            path = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode().partition("?")[0]
+            path, _, query = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode().partition("?")
             self.asked.append(path)
             known = path.removeprefix(f"/v{self.version}")
             if known == "/events":
                 writer.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n")
-                self._watchers.add(writer)
+                self._watchers[writer] = json.loads(parse_qs(query)["filters"][0])
                 await reader.read()
-                self._watchers.discard(writer)
+                del self._watchers[writer]
             else:
                 status, body = self._answer(path, known)
                 head = f"HTTP/1.0 {status} x\r\nApi-Version: {self.version}\r\n\r\n".encode()

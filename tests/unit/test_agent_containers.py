@@ -218,3 +218,12 @@ def test_nobody_looks_at_containers_unasked():
     assert make_containers(Options(), env, Registry(), OwnTokens(), Recorder()) is None
     asked = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
     assert make_containers(asked, env, Registry(), OwnTokens(), Recorder()) is not None
+
+
+def test_a_container_that_loses_its_network_loses_its_services(tmp_path):
+    async def scenario(engine, registry, log):
+        await until(lambda: registry.services)
+        engine.disconnect("web.0")
+        await until(lambda: not registry.services)
+
+    following(tmp_path, scenario, Registry())

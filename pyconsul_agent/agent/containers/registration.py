@@ -20,8 +20,8 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 
-CHANGES = ("start", "die", "rename")
-EVENTS = f"/events?filters={quote(json.dumps({'type': ['container'], 'event': list(CHANGES)}))}"
+CHANGES = ("start", "die", "rename", "connect", "disconnect")
+EVENTS = f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CHANGES)}))}"
 BURST_S = 0.05
 """Containers come and go together; one look is enough for all."""
 LOOK_AGAIN_S = 60.0
