@@ -227,3 +227,10 @@ def test_a_container_that_loses_its_network_loses_its_services(tmp_path):
         await until(lambda: not registry.services)
 
     following(tmp_path, scenario, Registry())
+
+
+def test_a_port_that_is_published_on_one_address_is_registered_and_checked_there():
+    made = container("web", ports={"80/tcp": 8000}, labels={"SERVICE_CHECK_TCP": "true"})
+    made["NetworkSettings"]["Ports"]["80/tcp"][0]["HostIp"] = "10.7.0.1"
+    (found,) = services_of(made, "published", node="n1", address="10.0.0.1")
+    assert (found.service.address, found.checks[0].tcp) == ("10.7.0.1", "10.7.0.1:8000")

@@ -24,6 +24,7 @@ PREFIX = "SERVICE_"
 OF_PORT = re.compile(r"(\d+)_(.+)")
 INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT")
 KNOWN = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
+EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 COMMA = re.compile(r"(?<!\\),")
 
 
@@ -69,9 +70,15 @@ def ports_of(container: Mapping[str, Any], which: Which) -> list[Port]:
         return [Port(inside, protocol, own, inside) for inside, protocol in _numbers(exposed) if own]
     published = network.get("Ports") or {}
     return [
-        Port(inside, protocol, "", int(published[f"{inside}/{protocol}"][0]["HostPort"]))
+        _published(inside, protocol, published[f"{inside}/{protocol}"][0])
         for inside, protocol in _numbers({name: where for name, where in published.items() if where})
     ]
+
+
+def _published(inside: int, protocol: str, binding: Mapping[str, str]) -> Port:
+    """A port that is published on one address of the host answers only there."""
+    address = binding.get("HostIp", "")
+    return Port(inside, protocol, "" if address in EVERY_ADDRESS else address, int(binding["HostPort"]))
 
 
 def _numbers(named: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
