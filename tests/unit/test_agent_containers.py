@@ -234,3 +234,16 @@ def test_a_port_that_is_published_on_one_address_is_registered_and_checked_there
     made["NetworkSettings"]["Ports"]["80/tcp"][0]["HostIp"] = "10.7.0.1"
     (found,) = services_of(made, "published", node="n1", address="10.0.0.1")
     assert (found.service.address, found.checks[0].tcp) == ("10.7.0.1", "10.7.0.1:8000")
+
+
+@pytest.mark.parametrize(
+    ("labels", "text"),
+    [({"SERVICE_a.b": "c"}, "Key contains invalid characters"), ({"SERVICE_ID": "x"}, "x: several ports")],
+)
+def test_labels_that_keep_a_service_out_of_the_catalog_are_named(tmp_path, labels, text):
+    async def scenario(engine, registry, log):
+        engine.run("bad", ports={"81/tcp": 81, "82/tcp": 82}, labels=labels)
+        await until(lambda: any(text in str(line) for line in log.lines))
+        assert "n1:bad:81" not in registry.services
+
+    following(tmp_path, scenario, Registry())

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.wire.gotypes import parse_duration
 
 Which = Literal["published", "internal"]
@@ -123,6 +124,8 @@ def _described(
         port=port.outside,
         meta={**meta, **SOURCE, "container": name},
     )
+    if problem := meta_problem(service.meta):
+        raise ValueError(problem)
     check = _check(words, port.address or address, port.outside)
     return Described(service, (check,) if check else ())
 

@@ -122,7 +122,10 @@ class Containers:
             except (ValueError, LookupError, TypeError) as error:
                 refused[row["Id"]] = f"{container.get('Name', '')}: {error}"
                 continue
-            found |= {one.service.id: one for one in services}
+            for one in services:
+                if (name := one.service.id) in found:
+                    refused[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
+                found[name] = one
         self._tell(refused)
         self._keep(found)
 
