@@ -247,3 +247,18 @@ def test_labels_that_keep_a_service_out_of_the_catalog_are_named(tmp_path, label
         assert "n1:bad:81" not in registry.services
 
     following(tmp_path, scenario, Registry())
+
+
+def test_services_stay_when_the_engine_lists_a_container_and_then_falls_silent():
+    answers = [[{"Id": "a"}], container("web", ports={"80/tcp": 8000}), [{"Id": "a"}]]
+
+    async def get(path):
+        if not answers:
+            raise NetError("no answer")
+        return answers.pop(0)
+
+    registry = Registry()
+    containers = Containers(SimpleNamespace(get=get), registry, Recorder(), "published", node="n1", address="10.0.0.1")
+    for _ in range(2):
+        run_async(containers.look())
+        assert registry.services.keys() == {"n1:web:80"}

@@ -71,6 +71,8 @@ class Containers:
         self._engine, self._registry, self._log = engine, registry, log
         self._which, self._node, self._address = which, node, address
         self._known: dict[str, Described] = {}
+        self._inspected: dict[str, Any] = {}
+        """The engine's last answer about each running container."""
         self._refused: dict[str, str] = {}
         """What was wrong with a container, so that it is told once."""
 
@@ -112,15 +114,12 @@ class Containers:
         """Ask what runs, and register just that. Raises NetError."""
         found: dict[str, Described] = {}
         refused: dict[str, str] = {}
-        for row in await self._engine.get("/containers/json"):
-            try:
-                container = await self._engine.get(f"/containers/{row['Id']}/json")
-            except NetError:
-                continue  # it has gone meanwhile
+        self._inspected = await self._inspect()
+        for identity, container in self._inspected.items():
             try:
                 services = services_of(container, self._which, node=self._node, address=self._address)
             except (ValueError, LookupError, TypeError) as error:
-                refused[row["Id"]] = f"{container.get('Name', '')}: {error}"
+                refused[identity] = f"{container.get('Name', '')}: {error}"
                 continue
             for one in services:
                 if (name := one.service.id) in found:
@@ -128,6 +127,18 @@ class Containers:
                 found[name] = one
         self._tell(refused)
         self._keep(found)
+
+    async def _inspect(self) -> dict[str, Any]:
+        """The running containers, by ID. Raises NetError."""
+        found = {}
+        for row in await self._engine.get("/containers/json"):
+            identity = row["Id"]
+            try:
+                found[identity] = await self._engine.get(f"/containers/{identity}/json")
+            except NetError:  # the engine is slow or away; if the container has gone, an event follows
+                if identity in self._inspected:
+                    found[identity] = self._inspected[identity]
+        return found
 
     def _keep(self, found: Mapping[str, Described]) -> None:
         """Make the registry hold these and no other services of containers."""
