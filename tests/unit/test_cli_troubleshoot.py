@@ -36,6 +36,12 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"has_acls": True, "members": {"a": 1}}, ["needs node:read on all nodes"]),
         ({"has_acls": True, **ALONE}, ["knows no other member", "no leader"]),
         ({"is_refused": True, "catalog": {}}, ["the servers do not know the token"]),
+        (
+            {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
+            [r"no member: a: EOF; b: EOF\Z", "s:8500 has the usual port of HTTP", "no leader"],
+        ),
+        ({"catalog": {}}, ["do the servers have ACLs on"]),
+        ({"leader": ""}, ["no leader: run this command on a server"]),
         ({"health": "critical"}, ["do not reach this one"]),
         ({"members": {"a": 1, "s": 1, "t": 1}}, ["the catalog does not have t yet"]),
     ],

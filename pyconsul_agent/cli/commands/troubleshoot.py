@@ -21,6 +21,7 @@ ALIVE = 1
 DIAL_S = 2.0
 PAUSE_S = 0.25
 UDP = "udp://"
+OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "give a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
     "an agent that reaches no server knows only its acl.tokens.agent_recovery"
@@ -64,10 +65,13 @@ def faults_of(seen: Seen) -> list[str]:
     if not others and not (seen.is_server and seen.leader):
         faults += _alone(seen)
     if not seen.leader:
-        faults.append(f"there is no leader: {seen.reason or 'the servers do not say why'}")
+        unknown = "the servers do not say why" if seen.is_server else "run this command on a server to see why"
+        faults.append(f"there is no leader: {seen.reason or unknown}")
         return faults
     if seen.is_refused:
         return [f"its leader is {seen.leader}, but the servers do not know the token: the catalog was not checked"]
+    if not seen.catalog and not seen.has_acls and not seen.is_server:
+        return ["the catalog shows no node at all: do the servers have ACLs on? This agent has them off (acl.enabled)"]
     recorded = seen.catalog.get(seen.name)
     if recorded is None:
         faults.append(f"the catalog has no node {seen.name} yet")
@@ -87,9 +91,20 @@ def _alone(seen: Seen) -> list[str]:
     faults = [f"it was told to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
     if len(faults) < len(seen.dialled):
         answering = ", ".join(address for address, wrong in seen.dialled.items() if not wrong)
-        why = seen.join_error or "is it the same gossip key and datacenter, and not this agent itself?"
+        why = _one_line(seen.join_error) or "is it the same gossip key and datacenter, and not this agent itself?"
         faults.append(f"{answering} answers, but takes it for no member: {why}")
+    faults += [
+        f"{address} has the usual port of {use}: members join at 8301 (ports.serf_lan)"
+        for address in seen.dialled
+        if (use := OTHER_PORTS.get(address.rpartition(":")[2]))
+    ]
     return faults
+
+
+def _one_line(error: str) -> str:
+    """A list of errors in Go's form, without its heading and line breaks."""
+    heading, *items = error.strip().split("\n\t* ")
+    return "; ".join(items) or heading
 
 
 # --- asking ----------------------------------------------------------------------------------------------------
