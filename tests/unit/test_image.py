@@ -1,6 +1,9 @@
 """The container image's own files."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 from conformance.example.backend import IMAGE_CONFIG
@@ -32,3 +35,28 @@ def test_both_configurations_of_the_image_let_a_leave_end_before_docker_kills():
     for path in ("docker/config/pyconsul.json", "docker/official.json"):
         performance = json.loads((ROOT / path).read_text())["performance"]
         assert performance == IMAGE_CONFIG["performance"] == {"raft_multiplier": 1, "leave_drain_time": "1s"}
+
+
+FIRST_SIGNAL = """
+import os, signal
+os.setpgid(0, 0)  # away from the terminal: what arrives was sent by the init
+wanted = {signal.SIGINT, signal.SIGTERM}
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+print("ready", flush=True)
+print(signal.sigwait(wanted).name)
+"""
+
+
+def test_the_init_does_not_repeat_a_ctrl_c_of_the_terminal():
+    command = ["setsid", "--ctty", sys.executable, ROOT / "docker/pyconsul-init", sys.executable, "-c", FIRST_SIGNAL]
+    outer, inner = os.openpty()
+    with (
+        open(outer, "r+b", buffering=0) as keyboard,
+        open(inner, "rb") as terminal,
+        subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, text=True) as init,
+    ):
+        assert init.stdout.readline() == "ready\n"
+        keyboard.write(b"\x03")
+        keyboard.read(1)  # the echo follows the signal
+        init.terminate()
+        assert init.stdout.read() == "SIGTERM\n"
