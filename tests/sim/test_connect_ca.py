@@ -1,10 +1,12 @@
 """Connect's built-in CA on whole agents, in virtual time."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from pyconsul_agent.env import issuing
@@ -165,6 +167,43 @@ def test_a_refused_configuration_changes_nothing():
             assert (status, reason in text) == (500, True), text
         assert await api.ok(ROOTS) == before
         await api.ok(f"{LEAF}2")
+
+    simulate(scenario)
+
+
+def own_root(*extensions, curve=ec.SECP256R1):
+    key, name = ec.generate_private_key(curve()), issuing.common_name("own")
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1)
+    builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC))
+    builder = builder.not_valid_after(datetime(2200, 1, 1, tzinfo=UTC))
+    for each in (x509.BasicConstraints(ca=True, path_length=None), *extensions):
+        builder = builder.add_extension(each, critical=True)
+    root = issuing.certificate_pem(builder.sign(key, hashes.SHA256()))
+    return builtin(PrivateKey=issuing.key_pem(key), RootCert=root)
+
+
+def test_a_root_is_refused_if_peers_would_refuse_its_leaves():
+    async def scenario(site):
+        api = await site.server(connect=ON)
+        before = await api.ok(ROOTS)
+        names, dns, uri = x509.NameConstraints, x509.DNSName, x509.UniformResourceIdentifier
+        for body, reason in (
+            (own_root(curve=ec.SECP256K1), "is secp256k1"),
+            (own_root(x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), "serverAuth and clientAuth"),
+            (own_root(names([dns("example.com"), dns("sul")], None)), "forbid the DNS name"),
+            (own_root(names(None, [dns("consul")])), "forbid the DNS name"),
+            (own_root(names([uri("consul")], None)), f"forbid the URI host {before['TrustDomain']}"),
+            (own_root(names([x509.DirectoryName(issuing.common_name("own"))], None)), "forbid the subject"),
+        ):
+            status, text = await api.said(CONFIGURE, body)
+            assert (status, reason in text) == (500, True), text
+        assert await api.ok(ROOTS) == before
+        for extension in (
+            x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH]),
+            names([dns("localhost"), dns("Consul"), uri(".consul")], [dns("example.com")]),
+            names([uri(before["TrustDomain"])], None),
+        ):
+            await api.ok(CONFIGURE, own_root(extension))
 
     simulate(scenario)
 

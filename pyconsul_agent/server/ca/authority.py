@@ -14,7 +14,13 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca.builtin import BuiltinProvider
-from pyconsul_agent.server.ca.certificates import check_intermediate, intermediate_is_due, root_row, signing_with
+from pyconsul_agent.server.ca.certificates import (
+    check_intermediate,
+    check_new_root,
+    intermediate_is_due,
+    root_row,
+    signing_with,
+)
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.provider import KeyPair, Provider
 from pyconsul_agent.server.ca.settings import DEFAULT_CONFIG, decoded, initial_configuration, settings_of
@@ -191,6 +197,7 @@ class Authority:
         root = root_row(pair.certificate, config.provider, config.cluster_id, self.now())
         if old is not None and old.id == root.id:
             return old, pair
+        check_new_root(root.root_cert, trust_domain(config.cluster_id))
         if old is None or config.force_without_cross_signing:
             return root, pair
         try:

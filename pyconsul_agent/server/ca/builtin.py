@@ -6,12 +6,11 @@ import asyncio
 from datetime import UTC, datetime
 
 from cryptography import x509
-from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Worker
 from pyconsul_agent.env.pacing import Pacer
-from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, ca_name, check_ca, leaf_name
+from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, LEAF_PURPOSES, ca_name, check_ca, leaf_name
 from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
 from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
 from pyconsul_agent.server.ca.settings import CASettings
@@ -77,7 +76,7 @@ class BuiltinProvider:
             public_key=request.public_key,
             validity=self._validity(seconds(self.settings.leaf_ttl)),
             names=[*request.hosts, x509.UniformResourceIdentifier(request.identity.uri)],
-            purposes=[ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH],
+            purposes=LEAF_PURPOSES,
             key_agreement=True,
         )
         return issuing.issue(template, *signer)

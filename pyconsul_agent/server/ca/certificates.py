@@ -14,6 +14,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.structs.base import GoTime
@@ -23,6 +25,7 @@ from pyconsul_agent.wire.spiffe import Identity
 CLOCK_SKEW_S = 60
 COMMON_NAME_MAX = 64
 RSA_BITS_MIN = 2048
+LEAF_PURPOSES = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH)
 
 
 def leaf_name(identity: Identity) -> str:
@@ -52,6 +55,44 @@ def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
         raise ValueError(f"the {role} certificate has expired")
     if certificate.not_valid_before_utc.timestamp() > now + CLOCK_SKEW_S:
         raise ValueError(f"the {role} certificate is not valid yet")
+
+
+def check_new_root(text: str, trust_domain: str) -> None:
+    """Peers must accept the leaves below it: after a rotation every service gets one, whether they do or not."""
+    root = issuing.load_certificate(text)
+    key, curves = root.public_key(), [curve.name for curve in issuing.CURVES.values()]
+    if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name not in curves:
+        raise ValueError(f"the curve of the root certificate is {key.curve.name}, not one of {', '.join(curves)}")
+    if key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) not in root.tbs_certificate_bytes:
+        raise ValueError(
+            "the key of the root certificate must be plain RSA (not PSS), or uncompressed on a named curve"
+        )
+    purposes = issuing.extension(root, x509.ExtendedKeyUsage)
+    if purposes is not None and not set(LEAF_PURPOSES) <= set(purposes):
+        raise ValueError("the extended key usage of the root certificate must include serverAuth and clientAuth")
+    if (constraints := issuing.extension(root, x509.NameConstraints)) is None:
+        return
+    common = leaf_name(Identity(trust_domain, "", "service"))  # OpenSSL takes it for a DNS name
+    for kind, label, name in (
+        (x509.UniformResourceIdentifier, "URI host", trust_domain),
+        (x509.DNSName, "DNS name", common),
+        (x509.DirectoryName, "subject", f"CN={common}"),
+    ):
+        permitted, excluded = (
+            [_is_within(name, each) for each in subtrees or () if isinstance(each, kind)]
+            for subtrees in (constraints.permitted_subtrees, constraints.excluded_subtrees)
+        )
+        if any(excluded) or (permitted and not any(permitted)):
+            raise ValueError(f"the name constraints of the root certificate forbid the {label} {name}")
+
+
+def _is_within(name: str, subtree: x509.GeneralName) -> bool:
+    if isinstance(subtree, x509.DirectoryName):
+        return not subtree.value  # subjects of leaves have no part in common
+    base: str = subtree.value.lower()
+    if not base or base.startswith("."):
+        return name.endswith(base)
+    return name == base or (isinstance(subtree, x509.DNSName) and name.endswith(f".{base}"))
 
 
 def check_intermediate(text: str, root: CARoot, now: int) -> None:
