@@ -11,6 +11,10 @@ from pyconsul_agent.env import issuing
 TOKEN = "token-of-vault"
 
 
+class BadRequest(Exception):
+    """Answered with status 400."""
+
+
 class Mount:
     """As in Vault since 1.11, a further issuer signs only once it is made the default."""
 
@@ -44,6 +48,8 @@ class Mount:
             case [area, name] if path == "root/sign-intermediate" or (area == "sign" and name in self.roles):
                 key = x509.load_pem_x509_csr(body["csr"].encode()).public_key()
                 template = self._template(body, key, ca=area == "root")
+                if not template.ca and template.validity[1] > self.issuers[self.default][1].not_valid_after_utc:
+                    raise BadRequest("the leaf would outlive its issuer")
                 return {"certificate": issuing.issue(template, *self.issuers[self.default])}
         raise AssertionError(f"Vault has no {path}")
 
@@ -90,4 +96,7 @@ class Vault:
         if name == "sys":
             self.mounts[rest.removeprefix("mounts/")] = Mount(self.now)
             return 204, ""
-        return (200, {"data": mount.write(rest, body)}) if mount else (404, {"errors": ["no handler for route"]})
+        try:
+            return (200, {"data": mount.write(rest, body)}) if mount else (404, {"errors": ["no handler for route"]})
+        except BadRequest as error:
+            return 400, {"errors": [str(error)]}

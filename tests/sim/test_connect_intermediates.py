@@ -142,6 +142,19 @@ def test_the_ca_moves_to_vault_and_back_and_leaves_stay_valid_under_the_root_bef
     simulate(scenario)
 
 
+def test_vault_signs_shorter_leaves_when_its_intermediate_ends_before_them():
+    async def scenario(site):
+        await vault_of(site)
+        short = VAULT | {"LeafCertTTL": "1h", "IntermediateCertTTL": "3h"}
+        api = await site.server(connect=ON_VAULT | {"ca_config": short})
+        root = await active(api)
+        await api.ok(CONFIGURE, {"Provider": "vault", "Config": VAULT})
+        leaf, intermediate = await path_to(root, api)
+        assert 0 < (intermediate.not_valid_after_utc - leaf.not_valid_after_utc).total_seconds() <= 60
+
+    simulate(scenario)
+
+
 def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
     async def scenario(site):
         vault = await vault_of(site)

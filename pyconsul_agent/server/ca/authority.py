@@ -138,7 +138,8 @@ class Authority:
         if config.provider == "vault":
             if self._http is None:
                 raise RPCError("this server makes no HTTP requests, which Vault needs")
-            return VaultProvider(settings, VaultAPI(settings, self._http, env), env.uuid, is_primary=not self._primary)
+            api = VaultAPI(settings, self._http, env)
+            return VaultProvider(settings, api, env.uuid, self.now, is_primary=not self._primary)
         return BuiltinProvider(settings, self._tables, env, self._worker)
 
     async def _prune(self) -> None:

@@ -145,13 +145,18 @@ def signing_with(root: CARoot, intermediate: str) -> CARoot:
     return replace(root, intermediate_certs=tuple(chain) or None, signing_key_id=key_id(intermediate or root.root_cert))
 
 
-def intermediate_is_due(root: CARoot, now: int) -> bool:
-    """Whether the intermediate that signs leaves is missing, or past half of its life."""
+def intermediate_validity(root: CARoot) -> tuple[float, float]:
+    """Begin and end of the intermediate that signs leaves; both 0 if it is missing."""
     for text in reversed(root.intermediate_certs or ()):
         if key_id(text) == root.signing_key_id:
             found = issuing.load_certificate(text)
-            return 2 * now >= found.not_valid_before_utc.timestamp() + found.not_valid_after_utc.timestamp()
-    return True
+            return found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
+    return 0, 0
+
+
+def intermediate_is_due(root: CARoot, now: int) -> bool:
+    """Whether the intermediate that signs leaves is missing, or past half of its life."""
+    return 2 * now >= sum(intermediate_validity(root))
 
 
 def issued(text: str, identity: Identity, root: CARoot, index: int) -> IssuedCert:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from cryptography import x509
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.server.ca.certificates import ca_name, key_id, leaf_name
+from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, ca_name, intermediate_validity, key_id, leaf_name
 from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_key
 from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.vault_api import VaultAPI
-from pyconsul_agent.structs.base import Duration, seconds
+from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.connect_ca import CARoot
 
 ROLE = "pyconsul-leaf"
@@ -25,10 +25,13 @@ class VaultProvider:
 
     root_signs_leaves = False
 
-    def __init__(self, settings: CASettings, api: VaultAPI, uuid: Callable[[], str], *, is_primary: bool) -> None:
+    def __init__(
+        self, settings: CASettings, api: VaultAPI, uuid: Callable[[], str], now: Callable[[], int], *, is_primary: bool
+    ) -> None:
         self.settings = settings
         self._api = api
         self._uuid = uuid
+        self._now = now
         self._is_primary = is_primary
         self._root, self._intermediate = settings.root_path.strip("/"), settings.intermediate_path.strip("/")
         self._has_role = False
@@ -72,7 +75,7 @@ class VaultProvider:
             uri_sans=[request.identity.uri],
             alt_names=",".join(host.value for host in request.hosts if isinstance(host, x509.DNSName)),
             ip_sans=[str(host.value) for host in request.hosts if isinstance(host, x509.IPAddress)],
-            ttl=_ttl(self.settings.leaf_ttl),
+            ttl=_ttl(self._leaf_ttl(root)),
         )
         if issuing.authority_key_id(leaf).hex(":") != root.signing_key_id:
             raise ValueError(
@@ -91,6 +94,11 @@ class VaultProvider:
 
     async def refresh(self) -> None:
         await self._api.refresh()
+
+    def _leaf_ttl(self, root: CARoot) -> Duration:
+        """Vault refuses a leaf that would outlive the intermediate. If that is unknown or over, Vault decides."""
+        left_s = intermediate_validity(root)[1] - self._now() - CLOCK_SKEW_S
+        return min(self.settings.leaf_ttl, duration(left_s)) if left_s > 0 else self.settings.leaf_ttl
 
     async def _holds(self, mount: str, wanted_key_id: str) -> bool:
         _, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
