@@ -171,6 +171,7 @@ def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
             ({"Address": f"http://{USER_ADDRESS}:1"}, "refused"),
             ({"CAFile": "/none.pem"}, "/none.pem"),
             ({"RootPKIPath": "dc1"}, "must differ"),
+            ({"RootPKIPath": "next", "IntermediatePKIPath": "root"}, "IntermediatePKIPath root holds a root"),
             ({"AuthMethod": {"Type": "approle"}}, "AuthMethod is not supported"),
         ):
             status, text = await api.said(CONFIGURE, {"Provider": "vault", "Config": VAULT | change})

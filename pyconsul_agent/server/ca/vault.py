@@ -44,7 +44,10 @@ class VaultProvider:
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
         mount = self._intermediate
-        await self._mount(mount, self.settings.intermediate_ttl)
+        if found := await self._mount(mount, self.settings.intermediate_ttl):
+            present = issuing.load_certificate(found)
+            if present.issuer == present.subject:
+                raise ValueError(f"IntermediatePKIPath {mount} holds a root, which the intermediate would replace")
         await self._write_role()
         fields = self._names(trust_domain, is_root=False) | self._key_kind()
         signed = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
