@@ -148,6 +148,20 @@ def test_an_old_root_goes_after_two_lives_of_a_leaf():
     simulate(scenario)
 
 
+def test_the_end_of_the_root_is_logged_once_a_day_from_four_weeks_before():
+    async def scenario(site):
+        api = await site.server(connect={**ON, "ca_config": {"root_cert_ttl": "720h"}}, **QUIET)
+        for days in (1, 1, 28):
+            api.node.host.wall_offset_s += days * 86400
+            await asyncio.sleep(130)
+        soon, over = (line for line in site.log if "The root of Connect's CA" in line)
+        assert ("days=27" in soon, "has expired" in over) == (True, True)
+        await api.ok(CONFIGURE, builtin() | {"ForceWithoutCrossSigning": True})
+        await api.ok(LEAF)
+
+    simulate(scenario)
+
+
 def test_a_refused_configuration_changes_nothing():
     async def scenario(site):
         api = await site.server(connect=ON)

@@ -13,7 +13,7 @@ from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.seams import HTTPCall, Remote
 from pyconsul_agent.state import connect_ca
-from pyconsul_agent.structs.base import duration
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta
 
@@ -25,6 +25,8 @@ RETRY_FIRST_S, RETRY_MAX_S = 2.0, 256.0
 REPLICATION_WAIT_S = 5.0
 MAINTENANCE_INTERVAL_S = 60.0
 WATCH_PAUSE_S = 1.0
+DAY_S = 86_400
+WARNED_DAYS = 28
 
 
 class CADuty:
@@ -37,6 +39,7 @@ class CADuty:
         self._http = http
         self._log = core.log.named("connect")
         self._tables = CATables(core.store, core.raft)
+        self._warned: tuple[str, int] | None = None
         self._primary: PrimaryCA | None = None
         if not core.config.is_primary:
             self._primary = PrimaryCA(remote, core.config.primary_datacenter, lambda: core.tokens.replication)
@@ -82,6 +85,7 @@ class CADuty:
         """Try again until there is a CA, then maintain it."""
         pause_s, index = RETRY_FIRST_S, 0
         while True:
+            self._warn_of_expiry()
             if await self._attempt():
                 pause_s, index = RETRY_FIRST_S, await self._wait(index)
             else:
@@ -101,6 +105,20 @@ class CADuty:
             self._log.error(failed, error=f"{type(error).__name__}: {error}")
             return False
         return True
+
+    def _warn_of_expiry(self) -> None:
+        """Once a day. Nothing renews a root, and all leaves end with it."""
+        root = self._tables.active_root()
+        if root is None or root.not_after.is_zero:
+            return
+        days = (root.not_after.unix_seconds - self._core.env.clock.wall_ns() // NANOSECONDS_PER_SECOND) // DAY_S
+        if days >= WARNED_DAYS or self._warned == (root.id, days):
+            return
+        self._warned = root.id, days
+        if days < 0:
+            self._log.error("The root of Connect's CA has expired: rotate it with -force-without-cross-signing")
+        else:
+            self._log.warn("The root of Connect's CA expires soon: rotate it", days=days)
 
     async def _wait(self, index: int) -> int:
         """For the interval, or until the primary's roots have passed `index`; their index."""
