@@ -25,6 +25,8 @@ VERSIONS = {
     "tls12": ssl.TLSVersion.TLSv1_2,
     "tls13": ssl.TLSVersion.TLSv1_3,
 }
+LARGER_CURVES = (bytes.fromhex("06052b81040022"), bytes.fromhex("06052b81040023"))
+"""The object identifiers of P-384 and P-521, in DER form."""
 SUITES = {
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA": "ECDHE-ECDSA-AES128-SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256": "ECDHE-ECDSA-AES128-SHA256",
@@ -84,20 +86,23 @@ class Material:
             context.set_alpn_protocols(alpn)
         return context
 
-    def client(self, *, check_hostname: bool) -> ssl.SSLContext:
+    def client(self, *, check_hostname: bool, any_curve: bool = False) -> ssl.SSLContext:
         """For calls to those whom these authorities have signed; without any, the system's."""
-        context = self._context(ssl.PROTOCOL_TLS_CLIENT)
+        context = self._context(ssl.PROTOCOL_TLS_CLIENT, any_curve=any_curve)
         context.check_hostname = check_hostname
         self._trust(context)
         if not self.authorities:
             context.load_default_certs()
         return context
 
-    def _context(self, kind: int) -> ssl.SSLContext:
+    def _context(self, kind: int, *, any_curve: bool = False) -> ssl.SSLContext:
         settings = self.settings
         context = ssl.SSLContext(kind)
         # One curve, which everybody has: OpenSSL 3.0 spends seven eighths of a handshake on weighing its usual seven.
-        context.set_ecdh_curve("prime256v1")
+        # But up to TLS 1.2 the same list limits the keys of peers' certificates.
+        known = b"".join([*self.chain, *self.authorities])
+        if not any_curve and not any(curve in known for curve in LARGER_CURVES):
+            context.set_ecdh_curve("prime256v1")
         suites = [SUITES[name] for name in settings.cipher_suites]
         old = settings.min_version in OLD_VERSIONS
         if suites or old:
@@ -140,7 +145,7 @@ class CheckTLS:
         if self._material is None:
             return outside_context(protocol, verify=verify)
         if (made := self._made.get((protocol, verify))) is None:
-            made = self._made[protocol, verify] = self._material.client(check_hostname=verify)
+            made = self._made[protocol, verify] = self._material.client(check_hostname=verify, any_curve=True)
             _speak(made, protocol, verify=verify)
         return made
 

@@ -17,9 +17,10 @@ from pyconsul_agent.cli.command import SetupError
 from pyconsul_agent.cli.http_api import _tls
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import client_context, outside_context
+from pyconsul_agent.env.tls import CheckTLS, Material, TLSSettings, client_context, outside_context
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.watch.handler import HTTP
+from testbed.certificates import Authority, p256_key
 from testbed.checks import client_of, outcome
 from testbed.loops import run_async
 
@@ -73,6 +74,10 @@ def shake_hands(client, files, name=LOCAL):
     """Both sides in memory; raises what the client has against the server."""
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(files.server)
+    connect(client, server, name)
+
+
+def connect(client, server, name=LOCAL):
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ours = client.wrap_bio(back, there, server_hostname=name)
     theirs = server.wrap_bio(there, back, server_side=True)
@@ -207,3 +212,23 @@ def test_a_proxy_leads_to_a_server_with_tls(files, uvloop, monkeypatch):
 
 def test_who_is_not_to_be_verified_is_trusted(files):
     shake_hands(outside_context("http/1.1", verify=False), files, "other.example")
+
+
+def material(authority, key=None):
+    leaf, key = authority.sign(LOCAL, key=key)
+    return Material(TLSSettings(), [ssl.PEM_cert_to_DER_cert(authority.pem)], [ssl.PEM_cert_to_DER_cert(leaf)], key)
+
+
+@pytest.mark.parametrize("curve", [ec.SECP384R1, ec.SECP521R1])
+def test_certificates_on_larger_curves_work_with_tls_1_2(curve):
+    both = material(Authority(make_key=lambda: ec.generate_private_key(curve())))
+    server = both.server(verify=True)
+    server.maximum_version = ssl.TLSVersion.TLSv1_2
+    connect(both.client(check_hostname=True), server)
+
+
+def test_calls_to_other_programs_accept_a_curve_that_the_agents_own_files_do_not_have():
+    authority = Authority(make_key=p256_key)
+    server = material(authority, ec.generate_private_key(ec.SECP384R1())).server(verify=True)
+    server.maximum_version = ssl.TLSVersion.TLSv1_2
+    connect(CheckTLS(material(authority)).context("", verify=True), server)
