@@ -62,6 +62,13 @@ def test_an_archive_brings_the_ca_back_only_with_its_key_file(agent, tmp_path):
     assert agent.send("GET", "/v1/agent/connect/ca/leaf/db").status == 200
 
 
+def test_a_key_file_that_would_not_be_used_is_refused(agent, tmp_path):
+    flags = "-ca-in-clear -ca-key-file=a.key"
+    for line in (f"snapshot save {flags} a.snap", f"snapshot agent {flags} -interval=0"):
+        assert run(agent, line) == (1, "-ca-in-clear cannot be used with -ca-key-file\n")
+    assert not list(tmp_path.glob("*.snap*"))
+
+
 def test_scheduled_archives_are_sealed_and_none_is_left_when_that_fails(agent, tmp_path):
     before = active(agent)
     assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1

@@ -30,6 +30,7 @@ CA_KEY_FILE = Flag(
     f"missing. Default: {SHARED_KEY_NAME} beside the archive.", shown="path",
 )  # fmt: skip
 CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
+CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 
 def run_save(context: Context, arguments: Sequence[str]) -> int:
@@ -37,6 +38,8 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
     path = _file_of(context, arguments)
     if not path:
         return 1
+    if context.on("ca-in-clear") and context.text("ca-key-file"):
+        return context.complain(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
         if unknown := [part for part in parts if part not in NAME_PARTS]:
             return context.complain(f"-append-filename cannot have {unknown[0]!r}: it takes {', '.join(NAME_PARTS)}")

@@ -14,7 +14,14 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.snapshot import CA_IN_CLEAR, CA_KEY_FILE, meta_of, run_restore, save_to
+from pyconsul_agent.cli.commands.snapshot import (
+    CA_FLAGS_CONFLICT,
+    CA_IN_CLEAR,
+    CA_KEY_FILE,
+    meta_of,
+    run_restore,
+    save_to,
+)
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import DecodeError
@@ -128,6 +135,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     interval_s = seconds(parse_duration(context.text("interval")))
     if arguments:
         return context.complain("Too many arguments (expected 0)")
+    if context.on("ca-in-clear") and context.text("ca-key-file") and not context.on("restore"):
+        return context.complain(CA_FLAGS_CONFLICT)
     if retain < 1:
         return context.complain("-retain must be at least 1")
     if not os.path.isdir(folder):
