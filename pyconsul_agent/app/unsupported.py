@@ -30,15 +30,19 @@ OF_CA = ("connect.ca_provider", "connect.ca_config")
 def without_effect(options: Options) -> list[str]:
     """A line for each option that is set and does nothing here."""
     lines = [f"{name} is set, but has no effect in this version" for name in WITHOUT_EFFECT if _is_set(options, name)]
-    if not options.connect.enabled:
-        lines += [
-            f"{name} is set, but has no effect without connect.enabled" for name in OF_CA if _is_set(options, name)
-        ]
-    elif (provider := options.connect.ca_provider) not in ("consul", "vault"):
-        lines.append(
-            f'connect.ca_provider is "{provider}", but this version has only the providers "consul" and "vault"'
-        )
-    return lines
+    return lines + ca_warnings(options)
+
+
+def ca_warnings(options: Options) -> list[str]:
+    """Mistakes in the CA's settings. They stop no agent, since they count only while the cluster has no CA."""
+    connect, given = options.connect, [name for name in OF_CA if _is_set(options, name)]
+    if not given or not connect.enabled:
+        return [f"{name} is set, but has no effect without connect.enabled" for name in given]
+    if (provider := connect.ca_provider) not in ("consul", "vault"):
+        return [f'connect.ca_provider is "{provider}", but this version has only the providers "consul" and "vault"']
+    from pyconsul_agent.server.ca.settings import configuration_warnings
+
+    return configuration_warnings(provider, connect.ca_config)
 
 
 def _is_set(options: Options, name: str) -> bool:

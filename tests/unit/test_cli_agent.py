@@ -99,6 +99,25 @@ def test_validate_says_what_consul_says(recorded):
     assert run(recorded["argv"][1:]) == (recorded["exit"], recorded["stdout"], recorded["stderr"])
 
 
+@pytest.mark.parametrize(
+    ("connect", "warning"),
+    [
+        ({"ca_provider": "valut"}, 'connect.ca_provider is "valut"'),
+        ({"ca_provider": "vault"}, "must provide the Address of Vault"),
+        ({"ca_config": {"leaf_cert_ttl": "3d"}}, 'unknown unit "d"'),
+        ({"ca_config": {"root_file": "root.pem"}}, "connect.ca_config.root_file is unknown"),
+        ({"ca_config": {"root_cert_file": "root.pem"}}, "must provide a private key"),
+        ({"ca_config": {"root_cert_file": "root.pem", "private_key_file": "key.pem", "LeafCertTTL": "2h"}}, ""),
+    ],
+)
+def test_validate_warns_of_mistakes_in_the_settings_of_the_ca(tmp_path, connect, warning):
+    path = tmp_path / "ca.json"
+    path.write_text(json.dumps({"data_dir": "d", "bind_addr": "127.0.0.1", "connect": {"enabled": True, **connect}}))
+    err = io.StringIO()
+    assert main(["validate", str(path)], out=io.StringIO(), err=err, environ={}, make_env=real_env) == 0
+    assert [warning in line for line in err.getvalue().splitlines()] == ([True] if warning else [])
+
+
 def test_validate_accepts_the_05_key_that_110_refuses():
     code, out, err = run(["validate", "old.json"])
     assert (code, out) == (0, "Configuration is valid!\n")

@@ -12,6 +12,7 @@ from pyconsul_agent.errors import ConfigError
 
 def _warnings(context: Context, paths: Sequence[str], config_format: str) -> list[str]:
     """The warnings about a configuration that is valid. Raises ConfigError."""
+    from pyconsul_agent.app.unsupported import ca_warnings
     from pyconsul_agent.config.configure import configure
     from pyconsul_agent.config.sources import Sources
     from pyconsul_agent.config.validate import start_warnings
@@ -20,7 +21,7 @@ def _warnings(context: Context, paths: Sequence[str], config_format: str) -> lis
     sources = Sources(paths=tuple(paths), config_format=config_format, environ=context.environ)
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
     importlib.import_module("pyconsul_agent.app.judgment").judge(options, context.environ)
-    return start_warnings(options)
+    return start_warnings(options) + ca_warnings(options)
 
 
 def run(context: Context, paths: Sequence[str]) -> int:

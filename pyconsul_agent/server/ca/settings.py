@@ -81,6 +81,18 @@ def initial_configuration(provider: str, block: Mapping[str, Any], files: Files)
     return CAConfiguration(provider=provider, config=config)
 
 
+def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
+    """What is wrong with `connect.ca_provider` and `connect.ca_config`, as far as that shows without their files."""
+    known = {*map(_folded, STORED_NAMES), *FROM_FILES, *NOT_FOR_VAULT}
+    lines = [f"connect.ca_config.{key} is unknown, and ignored" for key in block if _folded(key) not in known]
+    config = {FROM_FILES.get(_folded(key), key): value for key, value in block.items()}
+    try:
+        settings_of(CAConfiguration(provider=provider, config=config))
+    except RPCError as error:
+        lines.append(f"connect: no CA can be created with these settings: {' '.join(str(error).split())}")
+    return lines
+
+
 def decoded(config: CAConfiguration) -> CASettings:
     """Without the rules, which a configuration that Consul stored may break. Raises ValueError."""
     return mapstructure.decode(CASettings, dict(config.config or {}))[0]
