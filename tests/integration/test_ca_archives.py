@@ -103,3 +103,10 @@ def test_set_config_sends_a_pair_of_files_and_a_root_of_another_key_is_refused(a
     assert "key is not that of the root" in run(agent, line)[1]
     (tmp_path / "key.pem").write_text(private(other.key))
     assert (run(agent, line), active(agent)[1]) == ((0, ""), other.pem)
+
+
+def test_flags_of_set_config_go_into_a_file_with_keys_in_snake_case(agent, tmp_path):
+    (tmp_path / "ca.json").write_text('{"provider": "consul", "config": {"leaf_cert_ttl": "5h", "root_cert": ""}}')
+    line = "connect ca set-config -config-file=ca.json -root-cert-file=root.pem -private-key-file=key.pem"
+    assert (run(agent, line), active(agent)[1]) == ((0, ""), EXTERNAL.pem)
+    assert agent.send("GET", "/v1/connect/ca/configuration").json()["Config"]["leaf_cert_ttl"] == "5h"

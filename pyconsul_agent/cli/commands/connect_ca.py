@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
@@ -48,9 +48,10 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
             return context.complain(f"Error reading -{flag}: {error}")
         if not text.strip():
             return context.complain(f"Error reading -{flag}: {path} is empty")
-        if not isinstance(block := config.get("Config") or {}, dict):
+        spelled = _spelling("Config", config)
+        if not isinstance(block := config.get(spelled) or {}, dict):
             return context.complain("Error parsing config file: Config must be a JSON object")
-        config["Config"] = {**block, key: text}
+        config[spelled] = {**block, _spelling(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
     try:
@@ -59,6 +60,11 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(f"Error setting CA configuration: {error}")
     context.say("Configuration updated!")
     return 0
+
+
+def _spelling(name: str, keys: Iterable[str]) -> str:
+    """As the file has it: of two spellings of a key, the server would drop one."""
+    return next((key for key in keys if key.replace("_", "").lower() == name.lower()), name)
 
 
 GET_CONFIG = Command(
