@@ -50,7 +50,7 @@ class CAConfiguration:
     provider: str = wire("Provider", default="")
     config: Mapping[str, Any] | None = wire("Config", default=None)
     state: Mapping[str, str] | None = wire("State", default=None)
-    force_without_cross_signing: bool = wire("ForceWithoutCrossSigning", default=False)
+    force_without_cross_signing: bool = wire("ForceWithoutCrossSigning", default=False, snake=True)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 

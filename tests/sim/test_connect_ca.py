@@ -117,6 +117,15 @@ def test_another_kind_of_key_rotates_the_root_and_new_leaves_are_valid_under_bot
     simulate(scenario)
 
 
+def test_a_rotation_can_be_forced_in_snake_case():
+    async def scenario(site):
+        api = await site.server(connect=ON)
+        await api.ok(CONFIGURE, builtin(PrivateKeyBits=384) | {"force_without_cross_signing": True})
+        assert [bool(root["IntermediateCerts"]) for root in (await api.ok(ROOTS))["Roots"]] == [False, False]
+
+    simulate(scenario)
+
+
 def test_a_restore_that_takes_a_root_away_replaces_roots_and_leaves_within_seconds():
     async def scenario(site):
         server = await site.server(connect=ON)
