@@ -11,6 +11,7 @@ from typing import TypeVar
 from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.build import many
 from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, ServerTLS
+from pyconsul_agent.env.certificates import HOST
 from pyconsul_agent.env.tls import SUITES, VERSIONS
 from pyconsul_agent.errors import ConfigError
 
@@ -41,6 +42,9 @@ def settled(options: Options) -> Options:
         rpc = replace(rpc, verify_outgoing=True)
     if options.auto_encrypt.tls:
         _judge_first_contact(options, rpc)
+        for name in options.auto_encrypt.dns_san:
+            if not HOST.fullmatch(name):
+                raise ConfigError(f'auto_encrypt.dns_san: invalid DNS name: "{name}"')
     for address in options.auto_encrypt.ip_san:
         if parse_ip(address) is None:
             raise ConfigError(f"auto_encrypt.ip_san: invalid ip address: {address}")

@@ -177,6 +177,10 @@ def test_who_answers_first_is_not_trusted_for_that():
             'ca_file = "x" retry_join = ["x"] auto_encrypt { ip_san = ["y"] }',
             "auto_encrypt.ip_san: invalid ip address: y",
         ),
+        (
+            'ca_file = "x" retry_join = ["x"] auto_encrypt { dns_san = ["*.a.example", "b,c"] }',
+            'auto_encrypt.dns_san: invalid DNS name: "b,c"',
+        ),
         ('ca_file = "x" retry_join = ["x"] server = true', "auto_encrypt.tls can only be used on a client."),
     ],
 )

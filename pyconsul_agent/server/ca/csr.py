@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -10,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 
 from pyconsul_agent.env import issuing
+from pyconsul_agent.env.certificates import HOST
 from pyconsul_agent.server.ca.certificates import refuse_weak
 from pyconsul_agent.wire.gotypes import quote
 from pyconsul_agent.wire.spiffe import Identity, parse_identity
@@ -34,7 +34,7 @@ def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest
     if len(hosts) + 1 != len(names):
         raise ValueError("CSR SAN may only contain a URI, DNS names and IP addresses")
     for host in (str(each.value) for each in hosts):
-        if not re.fullmatch(r"(\*\.)?[A-Za-z0-9_.:-]+", host):
+        if not HOST.fullmatch(host):
             raise ValueError(f"CSR SAN contains an invalid name: {quote(host)}")
         # compat: agents with auto_encrypt trust this CA, and would take the holder of such a name for a server.
         first, _, rest = host.lower().rstrip(".").partition(".")
