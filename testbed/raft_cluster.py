@@ -145,7 +145,7 @@ class Member:
             try:
                 if await reader.read(1) == bytes([FirstByte.RAFT]):
                     await node.accept(reader, writer, str(writer.get_extra_info("peername")))
-            except OSError:
+            except (OSError, asyncio.CancelledError):  # Python 3.11.7 reports a cancelled handler as an error
                 pass
             finally:
                 handlers.discard(asyncio.current_task())
