@@ -245,7 +245,7 @@ class Agent:
     async def _encrypt(self) -> None:
         """Before anything else: get a certificate from the servers, however long that takes, and keep it fresh."""
         source = parts.make_auto_encrypt(
-            self.options, self._env, self._tls, self._take_certificate, self._own_tokens, self._log
+            self.options, self._env, self._tls, self._take_certificate, self._own_tokens, self.delegate, self._log
         )
         await source.obtain()
         self._log.info("auto-config started")

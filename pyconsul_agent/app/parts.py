@@ -17,6 +17,7 @@ from pyconsul_agent.agent.cache_table import CacheLimits
 from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.checks.docker import Docker
 from pyconsul_agent.agent.checks.runners import Tools
+from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.providers import Providers
@@ -111,13 +112,19 @@ def make_node(
 
 
 def make_auto_encrypt(
-    options: Options, env: Env, tls: AgentTLS, take: Callable[[Issued], None], tokens: OwnTokens, log: Log
+    options: Options,
+    env: Env,
+    tls: AgentTLS,
+    take: Callable[[Issued], None],
+    tokens: OwnTokens,
+    node: Delegate,
+    log: Log,
 ) -> AutoEncrypt:
     """What gets a certificate from the servers."""
     dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
-    named = log.named("auto_config")
+    wanted, named = wanted_certificate(options), log.named("auto_config")
     return AutoEncrypt(
-        wanted_certificate(options), dialer, env.resolver, env.clock, env.random, named, take, lambda: tokens.agent
+        wanted, dialer, env.resolver, env.clock, env.random, named, take, lambda: tokens.agent, node.lan_members
     )
 
 

@@ -20,8 +20,10 @@ from pyconsul_agent.env.tls import Issued
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.base import duration, record
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
+from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
@@ -56,7 +58,7 @@ class Wanted:
 
 
 class AutoEncrypt:
-    """`take` is handed each new certificate."""
+    """`take` is handed each new certificate. `members` are those of the LAN pool, which starts after the first."""
 
     def __init__(
         self,
@@ -68,7 +70,9 @@ class AutoEncrypt:
         log: Log,
         take: Callable[[Issued], None],
         token: Callable[[], str] = lambda: "",
+        members: Callable[[], Sequence[Member]] = tuple,
     ) -> None:
+        self._members = members
         self._token = token
         self._wanted = wanted
         self._dialer = dialer
@@ -130,6 +134,12 @@ class AutoEncrypt:
             yield pause_s * self._random.uniform(1.0, 1.25)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
 
+    def _servers(self) -> list[str]:
+        """For a renewal the living ones come first: those of the configuration may have been replaced."""
+        members = self._members() if self._ends_s else ()
+        living = [each.address for each in members if each.status is MemberStatus.ALIVE and parse_server(each)]
+        return list(dict.fromkeys([*living, *self._wanted.servers]))
+
     async def _tried(self) -> bool:
         wanted = self._wanted
         uri = f"spiffe://unknown/agent/client/dc/{wanted.datacenter}/id/{wanted.node_name}"  # servers know the domain
@@ -137,7 +147,7 @@ class AutoEncrypt:
             uri, ["localhost", *wanted.dns_names], ["127.0.0.1", "::1", *wanted.ip_addresses]
         )
         body = msgpack.encode(CASignRequest(datacenter=wanted.datacenter, csr=request, token=self._token()))
-        for text in wanted.servers:
+        for text in self._servers():
             try:
                 for host in await self._resolver.resolve(parse_join_address(text, 1).host):
                     signed = await self._asked(host, body)

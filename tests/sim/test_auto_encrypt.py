@@ -53,6 +53,22 @@ def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
     simulate(scenario)
 
 
+def test_a_client_renews_at_a_server_that_its_configuration_does_not_name():
+    async def scenario(site):
+        server, client = await started(site)
+        await server.node.stop()
+        site.cluster.readdress({server.node.name: "10.0.0.77"})
+        server.node.start()
+        await asyncio.sleep(20)
+        await client.ok("PUT /v1/agent/join/10.0.0.77")
+        await server.ok(CONFIGURE, builtin(PrivateKeyBits=384))
+        await asyncio.sleep(90)
+        certificate = x509.load_der_x509_certificate(client.node.agent._tls.now.rpc_certificate)
+        certificate.verify_directly_issued_by(await active(server))
+
+    simulate(scenario)
+
+
 def test_a_client_warns_of_the_end_of_its_certificate_only_when_the_renewal_is_overdue():
     async def scenario(site):
         _, client = await started(site)
