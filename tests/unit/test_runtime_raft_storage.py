@@ -72,6 +72,27 @@ def run(coroutine):
     return asyncio.run(coroutine)
 
 
+@pytest.mark.parametrize("name", ["raft.db", "wal"])
+def test_a_directory_of_consul_is_refused_untouched_unless_it_has_our_log_too(tmp_path, name):
+    async def load():
+        storage = sqlite_storage(tmp_path)()
+        try:
+            return await storage.load()
+        finally:
+            await storage.close()
+
+    theirs = tmp_path / "raft" / name
+    theirs.parent.mkdir()
+    theirs.touch()
+    with pytest.raises(StorageError, match=f"{name} is a raft log of Consul"):
+        run(load())
+    assert list(theirs.parent.iterdir()) == [theirs]
+    theirs.unlink()
+    ours = run(load())
+    theirs.touch()
+    assert run(load()) == ours
+
+
 def test_empty_storage_is_the_initial_state(opened):
     async def scenario():
         async with opened() as (storage, state):

@@ -40,6 +40,7 @@ T = TypeVar("T")
 SCHEMA_VERSION = 1
 LOG_FILE = "log.sqlite"
 MARK_FILE = "reached"
+LOGS_OF_CONSUL = ("raft.db", "wal")
 
 
 class RaftStorage(Protocol):
@@ -272,6 +273,15 @@ class SqliteRaftStorage:
 
     # -- on the worker ------------------------------------------------------------------------------------------
 
+    def _refuse_log_of_consul(self) -> None:
+        """Beside it we would be the same voter, without the entries and the vote that it has promised to keep."""
+        for name in LOGS_OF_CONSUL:
+            if os.path.exists(path := os.path.join(self._directory, name)):
+                raise StorageError(
+                    f"{path} is a raft log of Consul, which this agent cannot read: "
+                    "start with an empty data directory, then join the running cluster or restore a snapshot"
+                )
+
     def _open(self) -> InitialState:
         with storage_errors(f"open {self._path}"):
             if not os.path.isdir(self._directory):
@@ -279,6 +289,7 @@ class SqliteRaftStorage:
                 sync_directory(os.path.dirname(os.path.abspath(self._directory)))
             fresh = not os.path.exists(self._path)
             if fresh:
+                self._refuse_log_of_consul()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             mark = self._mark = Mark(os.path.join(self._directory, MARK_FILE))
             try:
