@@ -4,9 +4,9 @@ Bytes of the peer go in by `receive`, bytes for the peer come out of `take_outpu
 `take_events`. The session knows neither sockets nor what the streams carry. A protocol error of the peer never
 raises: it ends the session with a `SessionEnded` event, and whoever drives it closes the connection.
 
-Output is made lazily and in this order: session frames, window updates (which carry SYN, ACK and FIN), then data of
-the streams in turn. A stream that was opened here sends SYN and its first data together, because Consul's servers
-stop accepting streams while they wait for the first byte of a new one.
+Output is in this order: what `send_short` framed, session frames, window updates (which carry SYN, ACK and FIN), then
+data of the streams in turn. A stream that was opened here sends SYN and its first data together, because Consul's
+servers stop accepting streams while they wait for the first byte of a new one.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ KEEPALIVE_S = 30.0
 PING_TIMEOUT_S = 10.0
 OPEN_TIMEOUT_S = 75.0
 CLOSE_TIMEOUT_S = 300.0
+_DATA = int(FrameType.DATA)
 
 
 @dataclass(slots=True)
@@ -108,6 +109,7 @@ class Session:
         self._payload_stream: _Stream | None = None
         self._payload_finishes = False
         # output
+        self._framed = bytearray()
         self._control: deque[bytes] = deque()
         self._ping_answers: deque[int] = deque(maxlen=PING_ANSWERS_MAX)
         self._updates: dict[int, None] = {}
@@ -173,6 +175,21 @@ class Session:
         stream.queued += len(data)
         self._schedule(stream)
 
+    def send_short(self, number: int, data: bytes) -> bool:
+        """As `send`; but what need not wait is framed at once, with no `StreamDrained` to follow. Whether it was."""
+        stream, size = self._streams.get(number), len(data)
+        if (
+            stream is None
+            or (stream.queued or stream.finish_wanted or stream.must_ack or not stream.accepted)
+            or not 0 < size <= stream.send_window
+            or len(self._framed) + size > CHUNK_BYTES
+        ):
+            self.send(number, data)
+            return False
+        stream.send_window -= size
+        self._framed += HEADER.pack(VERSION, _DATA, 0, number, size) + data
+        return True
+
     def unsent(self, number: int) -> int:
         """Bytes queued and not yet framed."""
         stream = self._streams.get(number)
@@ -232,16 +249,17 @@ class Session:
             self._closing.clear()
             self._updates.clear()
             self._ready.clear()
+            self._framed.clear()
             self._control.clear()
             self._ping_answers.clear()
             self._events.append(SessionEnded(reason))
 
     # --- what its driver does -------------------------------------------------------------------------------------
 
-    def receive(self, data: bytes | bytearray | memoryview, now: float) -> None:
+    def receive(self, data: bytes, now: float) -> None:
         """Take bytes of the peer, cut anywhere."""
-        view = memoryview(data)
-        position, size = 0, len(view)
+        position = 0 if self._partial or self._payload_left else self._take_whole_data(data)
+        view, size = memoryview(data), len(data)
         while position < size and self._ended is None:
             if self._payload_left:
                 count = min(self._payload_left, size - position)
@@ -270,11 +288,11 @@ class Session:
     @property
     def has_output(self) -> bool:
         """Whether `take_output` would return something."""
-        return bool(self._control or self._ping_answers or self._updates or self._ready)
+        return bool(self._framed or self._control or self._ping_answers or self._updates or self._ready)
 
     def take_output(self, now: float, limit: int = OUTPUT_BYTES) -> bytes:
         """Bytes for the peer, about `limit` at most; call again until it returns none."""
-        out = bytearray()
+        out, self._framed = self._framed, bytearray()
         while self._ping_answers:
             out += encode_header(FrameType.PING, ACK, 0, self._ping_answers.popleft())
         while self._control:
@@ -393,6 +411,31 @@ class Session:
 
     # --- input ----------------------------------------------------------------------------------------------------
 
+    def _take_whole_data(self, data: bytes) -> int:
+        """Take the leading frames that are whole and only data, as nearly all calls and answers are; where they end."""
+        position, size = 0, len(data)
+        while (begin := position + HEADER.size) < size:
+            version, kind, flags, number, length = HEADER.unpack_from(data, position)
+            stream = self._streams.get(number)
+            if version != VERSION or kind != _DATA or flags or stream is None or stream.peer_finished:
+                break
+            if not 0 < length <= size - begin or not self._admits(stream, length):
+                break
+            position = begin + length
+            self._events.append(StreamData(number, data[begin:position]))
+        return position
+
+    def _admits(self, stream: _Stream, length: int) -> bool:
+        """Count a data frame against the window and the bound on unread bytes; beyond either the session ends."""
+        stream.receive_window -= length
+        stream.unread += length
+        self._unread += length
+        if stream.receive_window < 0:
+            self.end("receive window exceeded")
+        elif self._unread > UNREAD_BYTES_MAX:
+            self.end("too many bytes wait to be read")
+        return self._ended is None
+
     def _on_header(self, version: int, kind: int, flags: int, number: int, length: int, now: float) -> None:
         if version != VERSION:
             self.end(f"invalid protocol version {version}")
@@ -463,16 +506,8 @@ class Session:
 
     def _on_data(self, stream: _Stream | None, length: int, finishes: bool) -> None:
         """The header of a data frame. The window is checked here: a peer's length is not waited for."""
-        if stream is not None:
-            if length > stream.receive_window:
-                self.end("receive window exceeded")
-                return
-            stream.receive_window -= length
-            stream.unread += length
-            self._unread += length
-            if self._unread > UNREAD_BYTES_MAX:
-                self.end("too many bytes wait to be read")
-                return
+        if stream is not None and not self._admits(stream, length):
+            return
         self._payload_stream, self._payload_left, self._payload_finishes = stream, length, finishes
         if not length and finishes and stream is not None:
             self._on_finish(stream)

@@ -269,6 +269,68 @@ def test_sender_stops_at_the_window_and_goes_on_after_an_update():
     assert got == payload
 
 
+def accepted_pair():
+    client, server = make_pair()
+    number = client.open(b"?", 0.0)
+    exchange(client, server)
+    server.accept(number)
+    exchange(client, server)
+    client.take_events()
+    server.take_events()
+    return client, server, number
+
+
+def test_a_short_message_is_the_same_frame_and_leaves_before_the_end_of_its_stream():
+    for end, flag in ((Session.finish, FIN), (Session.reset, RST)):
+        _, server, number = accepted_pair()
+        assert server.send_short(number, b"answer")
+        end(server, number)
+        assert not server.send_short(number, b"late")
+        assert drain(server) == frame(0, 0, number, 6, b"answer") + frame(1, flag, number, 0)
+
+
+def test_a_short_message_overtakes_neither_the_ack_nor_queued_bytes():
+    server = server_after(frame(1, SYN, 1, 0))
+    server.accept(1)
+    assert not server.send_short(1, b"a")
+    assert drain(server) == frame(1, ACK, 1, 0) + frame(0, 0, 1, 1, b"a")
+    server.send(1, b"b")
+    assert not server.send_short(1, b"c")
+    assert drain(server) == frame(0, 0, 1, 2, b"bc")
+
+
+def test_short_messages_wait_for_the_window_and_for_a_peer_that_does_not_read():
+    client, server, number = accepted_pair()
+    piece = bytes(1024)
+    assert sum(server.send_short(number, piece) for _ in range(100)) == yamux.CHUNK_BYTES // len(piece) - 1
+    assert server.congested(number)
+    for _ in range(200):
+        exchange(client, server)
+        server.send_short(number, piece)
+    assert client.ended is None
+    assert server.unsent(number) == 300 * len(piece) - yamux.WINDOW_BYTES
+
+
+@pytest.mark.parametrize(
+    ("frames", "data", "ended"),
+    [
+        ([frame(0, 0, 1, 1, b"a"), frame(0, 0, 1, 0), frame(0, 0, 9, 1, b"x"), frame(0, 0, 1, 2, b"b")], b"ab", None),
+        ([frame(0, 0, 1, 1, b"a"), frame(0, FIN, 1, 1, b"b"), frame(0, 0, 1, 1, b"c")], b"ab", None),
+        ([frame(0, 0, 1, 1, b"a"), b"\x01" + frame(0, 0, 1, 1, b"b")[1:]], b"a", "invalid protocol version 1"),
+        ([frame(0, 0, 1, 200_000, bytes(200_000))] * 2, bytes(200_000), "receive window exceeded"),
+    ],
+    ids=["empty, unknown and cut", "after FIN", "another version", "beyond the window"],
+)
+def test_whole_data_frames_mean_the_same_as_cut_ones(frames, data, ended):
+    whole = b"".join(frames)
+    for pieces in ([whole], frames, [whole[begin : begin + 7] for begin in range(0, len(whole), 7)]):
+        _, server, _ = accepted_pair()
+        for piece in pieces:
+            server.receive(piece, 0.0)
+        assert b"".join(event.data for event in server.take_events() if isinstance(event, StreamData)) == data
+        assert server.ended == ended
+
+
 def test_window_is_not_reopened_before_half_is_used():
     server = server_after(frame(1, SYN, 1, 0), frame(0, 0, 1, 131071, bytes(131071)))
     server.consume(1, 131071)

@@ -63,11 +63,6 @@ class MuxStream:
         """Whether nothing was received that was not read, and the peer has not finished."""
         return not self._pieces and not self._finished and self._error is None
 
-    @property
-    def congested(self) -> bool:
-        """Whether a writer should wait in `drain` before it writes more."""
-        return self._connection.session.congested(self.number)
-
     async def read(self) -> bytes:
         """What has come, waiting for at least a byte; nothing at the peer's FIN. Raises ConnectionLost."""
         while not self._pieces:
@@ -86,6 +81,13 @@ class MuxStream:
         """Queue bytes; `drain` waits for them."""
         self._connection.session.send(self.number, data)
         self._connection.wake()
+
+    def answer(self, data: bytes) -> bool:
+        """As `write`; whether the stream is ready for the next request, idle and with no need to `drain`."""
+        session = self._connection.session
+        has_room = session.send_short(self.number, data) or not session.congested(self.number)
+        self._connection.wake()
+        return has_room and self.idle
 
     async def drain(self, stall_s: float) -> None:
         """Wait until what was written has been sent. Raises ConnectionLost when the peer stalls for `stall_s`."""

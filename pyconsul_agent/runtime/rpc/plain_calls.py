@@ -42,9 +42,7 @@ class PlainCalls:
         if outcome is None:
             self.over.set_result(self._request)
             return
-        stream = self._stream
-        stream.write(netrpc.echo_response(self._echoed, outcome))
-        if stream.idle and not stream.congested:
-            stream.tap = self._received
+        if self._stream.answer(netrpc.echo_response(self._echoed, outcome)):
+            self._stream.tap = self._received
         else:
             self.over.set_result(b"")

@@ -95,7 +95,7 @@ class ServerSession:
         if self.in_flight >= IN_FLIGHT_PER_SERVER_MAX:
             return False
         if (stream := self._idle_stream()) is not None:
-            self.connection.session.send(stream.number, header + body)
+            self.connection.session.send_short(stream.number, header + body)
         elif self.connection.session.can_open:
             stream = self.connection.open_now(header + body)
         else:
