@@ -34,6 +34,7 @@ from pyconsul_agent.wire.yamux_frames import (
     StreamReset,
     encode_header,
 )
+from pyconsul_agent.wire.yamux_pings import KEEPALIVE_S, Pings
 
 WINDOW_BYTES = 256 * 1024
 WINDOW_MAX = 2**32 - 1
@@ -46,11 +47,7 @@ UNREAD_BYTES_MAX = 32 * 1024 * 1024
 """Received on all streams together and not consumed. Whoever serves its streams stays far below."""
 CONTROL_FRAMES_MAX = 4096
 """Session frames that wait to be sent; a peer that provokes more and does not read is cut off."""
-PING_ANSWERS_MAX = 16
-"""Ping answers that wait to be sent; older ones are dropped."""
 
-KEEPALIVE_S = 30.0
-PING_TIMEOUT_S = 10.0
 OPEN_TIMEOUT_S = 75.0
 CLOSE_TIMEOUT_S = 300.0
 _DATA = int(FrameType.DATA)
@@ -82,18 +79,10 @@ class Session:
     serves whatever number the peer chooses, as Consul does.
     """
 
-    def __init__(
-        self,
-        *,
-        is_client: bool,
-        now: float,
-        keepalive_s: float = KEEPALIVE_S,
-        ping_timeout_s: float = PING_TIMEOUT_S,
-    ) -> None:
+    def __init__(self, *, is_client: bool, now: float, keepalive_s: float = KEEPALIVE_S) -> None:
         self._is_client = is_client
         self._next_id = 1 if is_client else 2
-        self._keepalive_s = keepalive_s
-        self._ping_timeout_s = ping_timeout_s
+        self._pings = Pings(now, keepalive_s)
         self._streams: dict[int, _Stream] = {}
         self._backlog = 0
         self._unread = 0
@@ -111,13 +100,8 @@ class Session:
         # output
         self._framed = bytearray()
         self._control: deque[bytes] = deque()
-        self._ping_answers: deque[int] = deque(maxlen=PING_ANSWERS_MAX)
         self._updates: dict[int, None] = {}
         self._ready: deque[int] = deque()
-        # keep-alive
-        self._next_ping = now + keepalive_s
-        self._ping_value = 0
-        self._ping_outstanding: tuple[int, float] | None = None
 
     # --- what the user of the session does ------------------------------------------------------------------------
 
@@ -251,7 +235,7 @@ class Session:
             self._ready.clear()
             self._framed.clear()
             self._control.clear()
-            self._ping_answers.clear()
+            self._pings.answers.clear()
             self._events.append(SessionEnded(reason))
 
     # --- what its driver does -------------------------------------------------------------------------------------
@@ -288,13 +272,13 @@ class Session:
     @property
     def has_output(self) -> bool:
         """Whether `take_output` would return something."""
-        return bool(self._framed or self._control or self._ping_answers or self._updates or self._ready)
+        return bool(self._framed or self._control or self._pings.answers or self._updates or self._ready)
 
     def take_output(self, now: float, limit: int = OUTPUT_BYTES) -> bytes:
         """Bytes for the peer, about `limit` at most; call again until it returns none."""
         out, self._framed = self._framed, bytearray()
-        while self._ping_answers:
-            out += encode_header(FrameType.PING, ACK, 0, self._ping_answers.popleft())
+        while self._pings.answers:
+            out += self._pings.answers.popleft()
         while self._control:
             out += self._control.popleft()
         while self._updates and len(out) < limit:
@@ -314,7 +298,7 @@ class Session:
         """When `tick` must be called next."""
         if self._ended is not None:
             return None
-        deadline = self._next_ping if self._ping_outstanding is None else self._ping_outstanding[1]
+        deadline = self._pings.due
         for deadlines in (self._opening, self._closing):
             if deadlines:
                 deadline = min(deadline, next(iter(deadlines.values())))
@@ -324,14 +308,11 @@ class Session:
         """Act on deadlines that have passed."""
         if self._ended is not None:
             return
-        if self._ping_outstanding is not None:
-            if now >= self._ping_outstanding[1]:
+        if now >= self._pings.due:
+            if self._pings.outstanding is not None:
                 self.end("keepalive timeout")
                 return
-        elif now >= self._next_ping:
-            self._push(encode_header(FrameType.PING, SYN, 0, self._ping_value))
-            self._ping_outstanding = (self._ping_value, now + self._ping_timeout_s)
-            self._ping_value = (self._ping_value + 1) & 0xFFFFFFFF
+            self._push(self._pings.ping(now))
         if self._opening and now >= next(iter(self._opening.values())):
             self.end("stream open timeout")
             return
@@ -442,18 +423,11 @@ class Session:
         elif kind == FrameType.DATA or kind == FrameType.WINDOW_UPDATE:
             self._on_stream_frame(kind, flags, number, length)
         elif kind == FrameType.PING:
-            self._on_ping(flags, length, now)
+            self._pings.received(flags, length, now)
         elif kind == FrameType.GO_AWAY:
             self._on_go_away(length)
         else:
             self.end(f"invalid frame type {kind}")
-
-    def _on_ping(self, flags: int, value: int, now: float) -> None:
-        if flags & SYN:
-            self._ping_answers.append(value)
-        elif self._ping_outstanding is not None and value == self._ping_outstanding[0]:
-            self._ping_outstanding = None
-            self._next_ping = now + self._keepalive_s
 
     def _on_go_away(self, code: int) -> None:
         if code != GoAwayCode.NORMAL:

@@ -25,6 +25,7 @@ from pyconsul_agent.wire.yamux_frames import (
     StreamReset,
     encode_header,
 )
+from pyconsul_agent.wire.yamux_pings import PING_ANSWERS_MAX
 
 
 def make_pair(**options):
@@ -163,7 +164,7 @@ def test_ping_is_echoed():
 
 def test_many_pings_are_not_hoarded():
     server = server_after(*(frame(2, SYN, 0, value) for value in range(1000)))
-    assert len(drain(server)) == 12 * yamux.PING_ANSWERS_MAX
+    assert len(drain(server)) == 12 * PING_ANSWERS_MAX
 
 
 def test_keepalive_counts_up_and_times_out():

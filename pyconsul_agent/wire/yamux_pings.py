@@ -1,0 +1,37 @@
+"""Keep-alive of a yamux session: our pings with their deadline, and the answers to those of the peer."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from pyconsul_agent.wire.yamux_frames import ACK, SYN, FrameType, encode_header
+
+KEEPALIVE_S = 30.0
+PING_TIMEOUT_S = 10.0
+PING_ANSWERS_MAX = 16
+"""Ping answers that wait to be sent; older ones are dropped."""
+
+
+class Pings:
+    """At `due` the next ping is to be sent; or, while one is `outstanding`, the peer counts as gone."""
+
+    def __init__(self, now: float, keepalive_s: float) -> None:
+        self.due = now + keepalive_s
+        self.outstanding: int | None = None
+        self.answers: deque[bytes] = deque(maxlen=PING_ANSWERS_MAX)
+        """Frames to be sent."""
+        self._keepalive_s = keepalive_s
+        self._value = 0
+
+    def ping(self, now: float) -> bytes:
+        """The frame of the next ping."""
+        self.outstanding, self.due = self._value, now + PING_TIMEOUT_S
+        self._value = (self._value + 1) & 0xFFFFFFFF
+        return encode_header(FrameType.PING, SYN, 0, self.outstanding)
+
+    def received(self, flags: int, value: int, now: float) -> None:
+        """A ping of the peer, or its answer to one."""
+        if flags & SYN:
+            self.answers.append(encode_header(FrameType.PING, ACK, 0, value))
+        elif value == self.outstanding:
+            self.outstanding, self.due = None, now + self._keepalive_s
