@@ -107,6 +107,8 @@ def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
 def _number(seq: int) -> bytes:
     if 2**16 <= seq < 2**32:
         return b"\xce" + seq.to_bytes(4, "big")
+    if 2**8 <= seq < 2**16:
+        return b"\xcd" + seq.to_bytes(2, "big")
     return bytes((seq,)) if 0 <= seq < 128 else encode(seq)
 
 
