@@ -24,12 +24,14 @@ VALUES = {"a": b"1", "a/empty": b"", "a/b/": b"\xff<>", "a/big": b"x" * 2000, "a
 VALUES |= {"b": b"\xabLastContact\x01", "a/huge": random.Random(1).randbytes(300_000)}
 NAMES = {"/v1/catalog/node/": "n1", "/v1/catalog/node-services/": "n1", "/v1/health/node/": "n1"}
 NAMES |= {"/v1/health/state/": "any", "/v1/kv/": "a"}
+TOKEN_HEADERS = ("X-Consul-Token:", "X-Consul-Token:", "Authorization: Bearer")
 UNUSUAL = [
     *(f"/v1/kv/{key}" for key in (*VALUES, "a/locked", "a/none", "", "a//b", "a/../b")),
     "/v1/kv/a?raw", "/v1/kv/a/empty?raw&stale", "/v1/kv/a?dc=dc1", "/v1/kv/a?dc=dc9", "/v1/kv/a?pretty",
     "/v1/kv/b?recurse&stale", "/v1/kv/?keys&separator=/", "/v1/kv/a?token=unknown", "/v1/kv/a?ns=x",
     "/v1/catalog/nodes?dc=", "/v1/catalog/nodes?filter=Nope==1", "/v1/catalog/nodes?filter=Node==n1",
     "/v1/health/service/web?passing", "/v1/health/service/web?passing=maybe", "/v1/health/service/",
+    "/v1/kv/a?wait=soon",
 ]  # fmt: skip
 
 
@@ -78,14 +80,16 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
             await site.api.ok(f"PUT /v1/kv/{key}?flags=18446744073709551615", value)
         session = await site.api.ok("PUT /v1/session/create", {})
         await site.api.ok(f"PUT /v1/kv/a/locked?acquire={session['ID']}", "held")
-        tokens = [ROOT, await site.api.token(SOME)] if secured else []
+        tokens = [ROOT, *[await site.api.token(SOME)] * 2] if secured else []
         await asyncio.sleep(1)
         node = site.place(place)
         routes = [each.pattern for each in node.agent._pipeline._table.routes if each.state in ("kv", "catalog")]
         usual = [each + NAMES.get(each, "web") * each.endswith("/") + how for each in routes for how in ("", "?stale")]
         assert len(usual) >= 26
+        usual.append("/v1/health/service/web?stale=&wait=60000ms")
         line = await site.line(node)
-        for headers in [f"X-Consul-Token: {token}\r\n" for token in tokens] or ["", "Accept-Encoding: gzip\r\n"]:
+        with_tokens = [f"{name} {token}\r\n" for name, token in zip(TOKEN_HEADERS, tokens, strict=False)]
+        for headers in with_tokens or ["", "Accept-Encoding: gzip\r\n"]:
             for path in (*usual, *UNUSUAL):
                 with site.general_path(node):
                     wanted = shown(await (await site.line(node)).get(path, headers + "Connection: close\r\n"))

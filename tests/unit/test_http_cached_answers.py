@@ -155,7 +155,7 @@ def test_new_response_headers_show_in_the_next_answer():
         b"GET /v1/kv/a?consistent HTTP/1.1\r\nHost: x\r\n\r\n",
         b"GET /v1/kv/a?cached HTTP/1.1\r\nHost: x\r\n\r\n",
         b"GET /v1/kv/a?dc=other HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\n\r\n",
+        b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\nAuthorization: Basic dTpw\r\n\r\n",
         b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\nCache-Control: max-age=1\r\n\r\n",
         b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx",
         b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n",

@@ -75,8 +75,8 @@ def test_anything_else_is_the_parsers(data):
     assert known == [False, False, False]
 
 
-@pytest.mark.parametrize("header", [b"Authorization: Bearer s", b"Cookie: s"])
-def test_headers_with_secrets_are_not_kept(header):
+@pytest.mark.parametrize("header", [b"Authorization: Basic dTpw", b"Authorization: s", b"Cookie: s"])
+def test_headers_with_passwords_are_not_kept(header):
     headers = b"Host: x\r\n" + header + b"\r\n\r\n"
     _, known = asked(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
     assert known == [False] * 4
@@ -173,7 +173,7 @@ def test_another_length_is_another_block():
 @pytest.mark.parametrize(
     "lines",
     [
-        b"Authorization: Bearer s\r\n",
+        b"Authorization: Basic dTpw\r\n",
         b"Cookie: s\r\n",
         b"X-Content-Length: 5\r\n",
         b"Expect: 100-continue\r\n",

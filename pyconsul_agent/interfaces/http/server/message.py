@@ -95,8 +95,15 @@ def secret_of(query: Query, headers: Mapping[str, str]) -> str:
         return secret
     if secret := headers.get("x-consul-token", ""):
         return secret
-    if not (given := headers.get("authorization")):
-        return ""
+    return _bearer(given) if (given := headers.get("authorization")) else ""
+
+
+def has_password(headers: Mapping[str, str]) -> bool:
+    """Whether `Authorization` holds anything but a token."""
+    return "authorization" in headers and not _bearer(headers["authorization"])
+
+
+def _bearer(given: str) -> str:
     scheme, _, rest = given.strip().partition(" ")
     return words[0] if scheme.lower() == "bearer" and (words := rest.split()) else ""
 

@@ -34,6 +34,7 @@ from pyconsul_agent.interfaces.http.server.message import (
     Query,
     Request,
     Response,
+    has_password,
     percent_decode,
     text_response,
 )
@@ -45,12 +46,11 @@ READING = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that `allow_write_http_from` lets everybody use."""
 
 
-UNCACHED_PARAMETERS = frozenset({"index", "wait", "consistent", "cached", "max_stale"})
+UNCACHED_PARAMETERS = frozenset({"index", "consistent", "cached", "max_stale"})
 """Parameters that make an answer depend on more than the state: it waits, or asks other servers."""
 DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes of before 1.4, whose paths end with a secret."""
-UNCACHED_HEADERS = ("cache-control", "authorization")
 
 Observe = Callable[[str, str, int, float], None]
 """observe(pattern of the route, method, status, seconds)"""
@@ -166,7 +166,7 @@ class Pipeline:
         for name, text in request.query.pairs:
             if name in UNCACHED_PARAMETERS or (name in DATACENTER_PARAMETERS and text != self._datacenter):
                 return False
-        return request.headers.keys().isdisjoint(UNCACHED_HEADERS)
+        return "cache-control" not in request.headers and not has_password(request.headers)
 
     def blocks_any_of(self, prefix: str) -> bool:
         """Whether `block_endpoints` bars any path that begins so."""

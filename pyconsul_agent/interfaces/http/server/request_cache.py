@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
+from pyconsul_agent.interfaces.http.server.message import has_password
 
 ENTRIES_MAX = 512
 """Of whole requests, of header blocks without a body and of those with one: many lengths do not drive out reads."""
@@ -37,8 +38,8 @@ ANSWERS_BYTES_MAX = 8 * 1024 * 1024
 
 _LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
 _END = b"\r\n\r\n"
-_NOT_CACHED = ("authorization", "cookie", "transfer-encoding", "expect", "upgrade")
-"""Headers with passwords, and those that change how the rest is read."""
+_NOT_CACHED = ("cookie", "transfer-encoding", "expect", "upgrade")
+"""Headers that may hold passwords, and those that change how the rest is read."""
 
 ValueT = TypeVar("ValueT")
 
@@ -135,7 +136,7 @@ class RequestCache:
         line = _LINE.match(data)
         if line is None or head.hosts != 1 or not head.keep_alive or head.stream is not None:
             return
-        if any(name in head.headers for name in _NOT_CACHED):
+        if has_password(head.headers) or any(name in head.headers for name in _NOT_CACHED):
             return
         begin, length = line.end(), head.headers.get("content-length")
         if line[1] == b"GET":
