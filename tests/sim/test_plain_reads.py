@@ -10,6 +10,7 @@ import pytest
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.answer_batch import ANSWERS_MAX
 from pyconsul_agent.interfaces.http.server.connection import Connection
+from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.runtime.rpc.shared_reads import BATCH_CALLS_MAX
 from pyconsul_agent.server import plain_reads
 from pyconsul_agent.server.dispatch import Dispatcher
@@ -102,6 +103,22 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
 
     flags = {"acl": ACLS, "tls": True, "present_version": "1.16.4"} if secured else {}
     example(scenario, http_config={"response_headers": {"X-Share": "100%d"}}, **flags)
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/health/service/web"])
+def test_headers_of_tracing_change_neither_the_answer_nor_the_path(place, path, counts, monkeypatch):
+    async def scenario(site):
+        line = await site.line(site.place(place))
+        wanted = shown(await line.warm(path))
+        counts.clear()
+        with monkeypatch.context() as patch:
+            patch.setattr(RequestReader, "feed", None)
+            for number in range(3):
+                assert shown(await line.get(path, f"traceparent: 00-{number}-01\r\n")) == wanted
+        assert counts["tasks"] == 0
+
+    example(scenario)
 
 
 def question(name, kind=dns.A):

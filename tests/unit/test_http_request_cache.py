@@ -15,6 +15,7 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
+from pyconsul_agent.interfaces.http.server.tracing import without_tracing
 from tests.unit.http_bench import SilentLog, connection, serve
 
 HEADERS = b"Host: x\r\nUser-Agent: me\r\nAccept: */*\r\n\r\n"
@@ -80,6 +81,32 @@ def test_headers_with_passwords_are_not_kept(header):
     headers = b"Host: x\r\n" + header + b"\r\n\r\n"
     _, known = asked(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
     assert known == [False] * 4
+
+
+TRACED = b"TraceParent: 00-1-2-01\r\nHost: x\r\nX-B3-SpanId: 1\r\nX-Request-ID:\r\nB33: x\r\n\r\n"
+
+
+def test_headers_of_tracing_go_from_the_first_head_alone():
+    for rest in (b"", b"\r\ntraceparent: a value\r\n\r\n", get(b"/v1/kv/b", TRACED)):
+        plain = get(b"/v1/kv/a", b"Host: x\r\nB33: x\r\n\r\n") + rest
+        assert without_tracing(get(b"/v1/kv/a", TRACED) + rest, 1000) == plain
+        assert without_tracing(plain, 1000) is None
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        get(b"/v1/echo", TRACED),
+        get(b"/v1/kv/a", TRACED)[:-2],
+        get(b"/v1/kv/a", b"b3: 1\r\n folded\r\n" + HEADERS),
+        get(b"/v1/kv/a", b"b3: \x00\r\n" + HEADERS),
+        get(b"/v1/kv/a", b"Host: x\n\nbody\r\n" + TRACED),
+        get(b"/v1/kv/a", b"baggage: " + b"x" * 1000 + b"\r\n" + HEADERS),
+    ],
+    ids=["another route", "cut", "folded", "malformed", "bare line ends", "too long"],
+)
+def test_an_unusual_head_keeps_its_headers_of_tracing(data):
+    assert without_tracing(data, 1000) is None
 
 
 HIDDEN = get(b"/v1/echo?hidden")

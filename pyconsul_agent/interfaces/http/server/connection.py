@@ -41,6 +41,7 @@ from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, TOO_MANY, chunks, close_stream, rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
+from pyconsul_agent.interfaces.http.server.tracing import without_tracing
 
 LINGER_S = 0.5
 LINGER_BYTES_MAX = 8 * 1024 * 1024
@@ -182,13 +183,9 @@ class Connection(TimedProtocol):
                 self._answer_cached(head)
                 return
         if reader is None:
+            if alone and self._without_parser(data):
+                return
             server = self._server
-            writes = server.writes if alone and self._writable and server.recorder is None else None
-            if writes is not None and writes.take(data, self._done):
-                self._busy, self._deadline = True, NEVER
-                return
-            if alone and (parsed := server.cache.parse(data)) is not None and self._accept(data, *parsed):
-                return
             reader = RequestReader(self, server.pipeline, server.log, self._client, server.head_bytes_max)
             self._reader = reader
         if reader.in_body:
@@ -204,6 +201,20 @@ class Connection(TimedProtocol):
                 if self._server.cache.came_before(data):
                     self._cache_request(data, reader.head)
             self._reader = None
+
+    def _without_parser(self, data: bytes) -> bool:
+        """Take a request whose header block is known, or may be without its headers of tracing."""
+        server = self._server
+        writes = server.writes if self._writable and server.recorder is None else None
+        if writes is not None and writes.take(data, self._done):
+            self._busy, self._deadline = True, NEVER
+            return True
+        if (parsed := server.cache.parse(data)) is not None:
+            return self._accept(data, *parsed)
+        untraced = without_tracing(data, server.head_bytes_max)
+        if untraced is not None:
+            self.data_received(untraced)
+        return untraced is not None
 
     def _take_key_read(self, data: bytes) -> bool:
         server = self._server

@@ -1,0 +1,30 @@
+"""Headers of distributed tracing differ in every request, so that none would be found in `request_cache`.
+
+No handler of KV, catalog, health or status reads them: a request to these means the same without them.
+"""
+
+from __future__ import annotations
+
+import re
+
+HEAD_BYTES_MAX = 4096
+HEADERS_MAX = 64
+
+_HEAD = re.compile(
+    rb"(?:GET|PUT) /v1/(?:kv|catalog|health|status)/[!-~]*+ HTTP/1\.1\r\n(?:[\w-]++:[ -~]*+\r\n){1,%d}+\r\n"
+    % HEADERS_MAX
+)
+_TRACING = re.compile(
+    rb"\r\n(?:traceparent|tracestate|baggage|b3|x-b3-[\w-]++|uber-trace-id|sentry-trace|x-datadog-[\w-]++|newrelic"
+    rb"|x-amzn-trace-id|x-cloud-trace-context|elastic-apm-traceparent|(?:x-)?(?:request|correlation)-id):[^\r]*+",
+    re.IGNORECASE,
+)
+
+
+def without_tracing(data: bytes, head_bytes_max: int) -> bytes | None:
+    """`data`, which begins a request, less such headers; None unless its head is whole, plain and has one."""
+    found = _HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
+    if found is None:
+        return None
+    head, removed = _TRACING.subn(b"", found[0])
+    return head + data[found.end() :] if removed else None
