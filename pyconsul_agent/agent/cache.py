@@ -12,12 +12,12 @@ import asyncio
 import hashlib
 import random
 from contextlib import aclosing
-from dataclasses import replace
-from typing import Generic, TypeVar
+from dataclasses import field, replace
+from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS, CacheLimits, Entry, Table
+from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS, CacheLimits, Entry, LastRendering, Table
 from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.env.base import Clock
@@ -95,11 +95,16 @@ class Cached(Generic[ReplyT]):
     value: ReplyT
     hit: bool
     age_s: float = 0.0
+    rendering: LastRendering = field(default_factory=LastRendering)
 
     @property
     def headers(self) -> dict[str, str]:
         """What HTTP tells of it."""
         return {"X-Cache": "HIT", "Age": f"{self.age_s:.0f}"} if self.hit else {"X-Cache": "MISS"}
+
+
+def _of_entry(entry: Entry, *, hit: bool, age_s: float = 0.0) -> Cached[Any]:
+    return Cached(entry.value, hit, age_s, entry.rendering)
 
 
 class _Slot:
@@ -184,7 +189,7 @@ class Cache:
         self._forget(self._table.expire(now))
         entry = self._table.find(key, now)
         if entry is not None and entry.answers(request, now, first=True):
-            return Cached(entry.value, hit=True, age_s=entry.age_s(now))  # type: ignore[arg-type]
+            return _of_entry(entry, hit=True, age_s=entry.age_s(now))
         slot = self._fetching(kind, request, key, now, rights)
         wait_s = min(seconds(request.max_query_time) or WAIT_DEFAULT_S, WAIT_MAX_S)
         deadline = asyncio.get_running_loop().time() + wait_s
@@ -195,14 +200,14 @@ class Cache:
                 async with timeout_at(deadline if slot.entry.valid else None):
                     await done.wait()
             except TimeoutError:
-                return Cached(slot.entry.value, hit=False)  # type: ignore[arg-type]
+                return _of_entry(slot.entry, hit=False)
             entry, now = slot.entry, self._clock.monotonic()
             # A restore can lower the index. It ends blocking queries at servers, and so it does here.
             if entry.answers(request, now, first=False) or entry.index < index:
-                return Cached(entry.value, hit=False)  # type: ignore[arg-type]
+                return _of_entry(entry, hit=False)
             if entry.error is not None:
                 if entry.excuses(request, now):
-                    return Cached(entry.value, hit=True, age_s=entry.age_s(now))  # type: ignore[arg-type]
+                    return _of_entry(entry, hit=True, age_s=entry.age_s(now))
                 raise entry.error.with_traceback(None)
             if entry.gone:
                 return Cached(await self._caller.call(kind.method, request), hit=False)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import random
 from collections import OrderedDict
-from collections.abc import Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass, field, fields, is_dataclass
 
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.structs.base import record, seconds
@@ -24,8 +24,8 @@ ENTRIES_MAX = 2048
 BYTES_MAX = 48 * 1024 * 1024
 BYTES_PER_ENTRY = 14 * 1024
 """What an entry costs besides its value: its key, its task, its call under way (measured)."""
-BYTES_PER_ENCODED_BYTE = 3
-"""What a value costs in memory, by what it costs on the wire (2 measured)."""
+BYTES_PER_ENCODED_BYTE = 4
+"""What a value (2 measured) and its JSON cost in memory, by what it costs on the wire."""
 ROWS_WEIGHED = 8
 """Of a longer list so many rows are weighed, and the others taken to be like them."""
 BACKOFF_FAILURES_MIN = 3
@@ -45,6 +45,22 @@ class CacheLimits:
 DEFAULT_LIMITS = CacheLimits()
 
 
+class LastRendering:
+    """The bytes that one value was last shown as, for all who ask for it in that form."""
+
+    __slots__ = ("_body", "_form")
+
+    def __init__(self) -> None:
+        self._form: Hashable = None
+        self._body: bytes | None = None
+
+    def get(self, form: Hashable, render: Callable[[], bytes]) -> bytes:
+        """What `render` returns, which must depend on nothing but the value and `form`."""
+        if self._body is None or form != self._form:
+            self._form, self._body = form, render()
+        return self._body
+
+
 @dataclass(slots=True, eq=False)
 class Entry:
     """One cached answer. `value` is meaningless until `valid`; `error` is newer than the value."""
@@ -55,6 +71,7 @@ class Entry:
     tokens_at: float
     used_at: float
     value: object = None
+    rendering: LastRendering = field(default_factory=LastRendering)
     valid: bool = False
     index: int = 0
     weight: int = BYTES_PER_ENTRY
@@ -126,6 +143,7 @@ class Table:
     def arrived(self, entry: Entry, value: object, index: int, now: float) -> list[Entry]:
         """A fetch gave `value`; returns what had to go, maybe the entry itself."""
         entry.value, entry.valid, entry.index = value, True, max(index, 1)
+        entry.rendering = LastRendering()
         entry.error, entry.lost_contact_at, entry.fetched_at = None, None, now
         # An index of 0 means that nothing was ever written; asking again at once would not block.
         entry.failures = 0 if index > 0 or not entry.refreshed else entry.failures + 1

@@ -121,6 +121,22 @@ def test_headers_of_tracing_change_neither_the_answer_nor_the_path(place, path, 
     example(scenario)
 
 
+@pytest.mark.parametrize("place", ["leader", "client"])
+def test_the_json_of_cached_instances_follows_their_health_and_the_parameters(place):
+    async def scenario(site):
+        line, bodies = await site.line(site.place(place)), set()
+        for status in ("critical", "passing"):
+            await site.register(2, status)
+            await asyncio.sleep(2)
+            for form in ("", "&passing", "&passing&pretty", "&passing=false", ""):
+                wanted = (await line.get(f"/v1/health/service/web?consistent{form}")).body
+                assert (await line.warm(f"/v1/health/service/web?cached{form}")).body == wanted, (status, form)
+                bodies.add(wanted)
+        assert len(bodies) == 5
+
+    example(scenario)
+
+
 def question(name, kind=dns.A):
     return dns.pack(dns.Message(7, dns.RD, (name, kind, dns.IN)))
 

@@ -238,7 +238,7 @@ async def test_of_many_questions_the_last_asked_are_kept_and_only_they_are_refre
 
 @scenario(bytes_max=200_000)
 async def test_bytes_are_bounded_and_what_is_too_large_is_answered_but_not_kept(cache, servers):
-    servers.padding = "x" * 10_000
+    servers.padding = "x" * 7_500
     for number in range(20):
         await nodes(cache, service_name=f"s{number}")
         assert cache.bytes_kept <= 200_000

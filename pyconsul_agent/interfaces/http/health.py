@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.agent.delegate import Caller
@@ -18,7 +19,7 @@ from pyconsul_agent.interfaces.http.params import (
     refuse_namespaces,
     source_of,
 )
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
@@ -35,6 +36,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     ServiceSpecificRequest,
 )
+from pyconsul_agent.wire import gojson
 from pyconsul_agent.wire.gotypes import parse_bool
 
 NODE_READ = by_servers("node:read")
@@ -111,24 +113,17 @@ class Health:
         # What must be consistent is asked of the leader, though 1.10 gives the subscription's answer.
         if asked.use_cache or (streamed and self._cache.streams and not asked.require_consistent):
             found = await self._cache.get(cache.HEALTH_NODES, asked)
-            reply, more = found.value, found.headers if asked.use_cache else {}
+            reply, rendering, more = found.value, found.rendering, found.headers if asked.use_cache else {}
         else:
-            reply, more = await self._caller.call(HEALTH_SERVICE_NODES, asked), {}
+            reply, rendering, more = await self._caller.call(HEALTH_SERVICE_NODES, asked), None, {}
         if streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING)
         headers = {**meta_headers(reply, asked), **more}
-        nodes = [] if asks_peer(request, self._defaults) else list(reply.nodes or ())
-        if _passing(request, headers):
-            nodes = only_passing(nodes)
-        shown = [
-            replace(
-                node,
-                service=None if node.service is None else service_json(node.service),
-                checks=tuple(_check_json(check) for check in node.checks or ()),
-            )
-            for node in nodes
-        ]
-        return json_response(shown, request, headers=headers, pretty=self._defaults.pretty)
+        nodes = () if asks_peer(request, self._defaults) else reply.nodes or ()
+        passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
+        render = partial(_instances_json, nodes, passing, pretty)
+        body = render() if rendering is None else rendering.get((bool(nodes), passing, pretty), render)
+        return Response(200, body, JSON, headers)
 
     def _streamed(self, asked: ServiceSpecificRequest) -> bool:
         """Whether Consul would answer this from a subscription, which knows nothing of a leader.
@@ -159,6 +154,18 @@ class Health:
     def _checks(self, request: Request, reply: IndexedHealthChecks, asked: QueryOptions) -> Response:
         checks = [_check_json(check) for check in reply.health_checks or ()]
         return json_response(checks, request, headers=meta_headers(reply, asked), pretty=self._defaults.pretty)
+
+
+def _instances_json(nodes: Sequence[CheckServiceNode], passing: bool, pretty: bool) -> bytes:
+    shown = [
+        replace(
+            node,
+            service=None if node.service is None else service_json(node.service),
+            checks=tuple(_check_json(check) for check in node.checks or ()),
+        )
+        for node in (only_passing(nodes) if passing else nodes)
+    ]
+    return gojson.encode(shown, pretty=pretty)
 
 
 def _check_json(check: HealthCheck) -> HealthCheck:
