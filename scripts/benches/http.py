@@ -8,7 +8,9 @@ tenth a registration, so that no answer can be given twice for long.
 
 With three servers and a client agent: follower and client ask for one key, follower-many and client-many for 10,000;
 each has a form that ends in -stale (client-stale asks for the health of a service). The client agent is made to ask the
-leader; in relayed-many a follower, which asks on. CPU is that of all agents. The exit code is 1 when a goal is missed.
+leader; in relayed-many a follower, which asks on. client-traced has a bearer token and another traceparent each time.
+client-cached, client-consistent and client-closing (a connection for each request) show the general path, and have no
+goal. CPU is that of all agents. The exit code is 1 when a goal is missed.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import random
 from dataclasses import dataclass
 
 from scripts.benches.frame import Load, Server, fleet, makes, need_wrk, parser, wrk
-from scripts.benches.rounds import WARM_S, Rounds, alternate, conclude
+from scripts.benches.rounds import NO_GOAL, WARM_S, Rounds, alternate, conclude
 from scripts.benches.ways import CLIENT, FOLLOWER, LEADER, RELAYED, Datacenter, datacenters
 
 MANY = 10_000
@@ -37,6 +39,14 @@ function request()
   return before .. count .. after
 end
 """,
+    "traced": """
+local count = first * 1000000
+function request()
+  count = count + 1
+  return wrk.format("GET", nil, {Authorization = "Bearer bench", traceparent = string.format("00-%032x-1-01", count)})
+end
+""",
+    "closing": 'wrk.headers["Connection"] = "close"\n',
     "mixed": """
 local count = 0
 function request()
@@ -90,6 +100,10 @@ CASES = {
     "client-many": Case(CLIENT, KEYS, 2, "many"),
     "client-many-stale": Case(CLIENT, f"{KEYS}?stale", 2, "many"),
     "relayed-many": Case(RELAYED, KEYS, 2, "many"),
+    "client-traced": Case(CLIENT, HEALTH, 2, "traced"),
+    "client-cached": Case(CLIENT, f"{HEALTH}?cached", NO_GOAL),
+    "client-consistent": Case(CLIENT, f"{KEY}?consistent", NO_GOAL),
+    "client-closing": Case(CLIENT, KEY, NO_GOAL, "closing"),
 }
 
 

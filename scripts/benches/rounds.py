@@ -12,6 +12,8 @@ from scripts.benches.frame import CONSUL, OURS, Load, spread
 WARM_S = 0.2
 AGAINST_GOAL = 0.97
 """The least rate, as a multiple of an earlier commit's."""
+NO_GOAL = 0.0
+"""Of a case that is only shown beside Consul."""
 NSD = "nsd"
 """Shows what the machine and the load generator allow; no goal refers to it."""
 
@@ -39,7 +41,7 @@ class Rounds:
             goal = self.goal if label == CONSUL else AGAINST_GOAL
             if label not in (OURS, NSD) and median(self.ratios(label, "rate")) < goal:
                 yield f"under {goal:g} of {label}"
-            if label == CONSUL and median(self.ratios(label, "p99_s")) > 1:
+            if label == CONSUL and goal != NO_GOAL and median(self.ratios(label, "p99_s")) > 1:
                 yield f"p99 above {label}'s"
 
     def lines(self) -> Iterator[str]:
