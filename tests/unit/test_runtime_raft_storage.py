@@ -488,6 +488,23 @@ def test_reverted_restore_leaves_the_log_and_the_snapshot_from_before_it(opened)
     run(main())
 
 
+def test_revert_leaves_a_snapshot_alone_that_is_being_received(opened):
+    """The leader whose snapshot causes the revert sends it again at once."""
+
+    async def main():
+        async with opened() as (storage, _):
+            await restored(storage)
+            sink = storage.receive_snapshot(replace(META, index=7, term=4))
+            await sink.write(b"the leader's")
+            await storage.revert()
+            await sink.finish()
+            await sink.publish()
+        async with opened() as (_, state):
+            assert (state.snapshot.index, state.snapshot.term) == (7, 4)
+
+    run(main())
+
+
 def test_restore_that_was_marked_but_not_published_never_happened(opened):
     async def main():
         async with opened() as (storage, _):

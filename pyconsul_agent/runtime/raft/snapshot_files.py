@@ -89,13 +89,17 @@ class SnapshotFiles:
         self.damaged: dict[str, int] = {}
         """Name and index of those that `newest` could not read and that are newer than the one it gave."""
 
-    def newest(self) -> SnapshotMeta | None:
-        """The newest whole snapshot; leftovers of interrupted writes are removed. Blocks."""
+    def prepare(self) -> None:
+        """Make the directory and remove leftovers of interrupted writes; only while none is under way. Blocks."""
         with _storage_errors(f"scan {self._directory}"):
             os.makedirs(self._directory, mode=0o700, exist_ok=True)
             for name in os.listdir(self._directory):
                 if name.endswith(".tmp"):
                     shutil.rmtree(os.path.join(self._directory, name))
+
+    def newest(self) -> SnapshotMeta | None:
+        """The newest whole snapshot. Blocks."""
+        with _storage_errors(f"scan {self._directory}"):
             self.damaged.clear()
             for name in self._names():
                 try:

@@ -299,6 +299,7 @@ class SqliteRaftStorage:
                 raise
             try:
                 self._prepare(writer)
+                self._snapshots.prepare()
                 snapshot = self._snapshots.newest()
                 state = self._state(writer, snapshot)
                 mark.rise(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
