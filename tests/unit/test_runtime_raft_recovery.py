@@ -207,3 +207,49 @@ def test_last_server_of_three_leads_again_with_every_write_after_peers_json():
         await cluster.stop()
 
     run_sim(11, scenario)
+
+
+@pytest.mark.parametrize("never_committed", [1, 12, 60])
+def test_survivor_that_led_before_gives_up_what_it_alone_held_and_takes_the_best_ones_state(never_committed):
+    """Its log ends before, near and far behind the other one's, in an older term."""
+
+    def put(node, key):
+        return node.process.call(lambda: node.raft.apply(CommandType.KVS, kv_entry(0, key).data[1:]))
+
+    def holds(node, key):
+        return kv.get(node.server.machine.store, WatchSet(), key)[1] is not None
+
+    async def scenario(world):
+        cluster = Cluster(world)
+        cluster.add_example(servers=5, performance={"raft_multiplier": 1})
+        cluster.start()
+        former = await cluster.ready()
+
+        def voters():
+            return [one for one in former.raft.configuration()[0].servers if one.suffrage == Suffrage.VOTER]
+
+        await cluster.until("five voters", lambda: len(voters()) == 5, 60)
+        cluster.isolate(former)
+        lost = [put(former, b"never") for _ in range(never_committed)]
+        await asyncio.gather(*lost, return_exceptions=True)
+        await former.stop()
+        world.network.heal()
+        await cluster.until("another leader", lambda: cluster.leader, 30)
+        best = cluster.leader
+        await put(best, b"acknowledged")
+        for node in cluster.nodes.values():
+            await node.stop()
+
+        rows = [{"id": node.agent.node_id, "address": f"{node.ip}:8300"} for node in (former, best)]
+        for node in (former, best):
+            SimFiles(node.host.disk).write_atomic(f"{DATA_DIR}/raft/peers.json", peers_json(*rows))
+            node.start()
+        assert await cluster.ready() is best
+        await put(best, b"later")
+        await cluster.until("both have the new write", lambda: holds(former, b"later"), 30)
+        for node in (former, best):
+            assert (holds(node, b"acknowledged"), holds(node, b"never")) == (True, False)
+            assert len(node.raft.configuration()[0].servers) == 2
+        await cluster.stop()
+
+    run_sim(11, scenario)

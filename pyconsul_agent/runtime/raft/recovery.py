@@ -1,8 +1,11 @@
 """Recovery of a cluster that lost its quorum: the operator's `raft/peers.json` becomes the configuration.
 
 As Consul does it: the newest snapshot and the whole log, uncommitted entries included, become one new snapshot
-with the configuration of the file; the log is emptied and the file removed. Every surviving server must do so with the
-same file while all are stopped. A peers.json found before the first start (no `peers.info` yet) is a relic and removed.
+with the configuration of the file, and the file is removed. Every surviving server must do so with the same file while
+all are stopped. A peers.json found before the first start (no `peers.info` yet) is a relic and removed.
+
+The survivor that leads then may never have had those uncommitted entries. So the snapshot is unproven, as a restored
+one is (`raft.snapshotting`): the log stays until a leader confirms it, and it is taken back for one that does not.
 """
 
 from __future__ import annotations
@@ -106,5 +109,8 @@ async def recover(
             index, term = entry.index, entry.term
     meta = SnapshotMeta(index=index, term=term, configuration=configuration, configuration_index=1)
     stored = await storage.create_snapshot(meta, machine.snapshot())
-    await storage.commit(clear_log=True)
+    if snapshot is None or index > snapshot.index:
+        await storage.commit(restored=stored)
+    else:
+        await storage.commit(clear_log=True)
     log.warn("raft recovered from peers.json", snapshot=stored.id, servers=len(configuration.servers or ()))
