@@ -139,3 +139,8 @@ def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeyp
     (tmp_path / name_at(2)).write_bytes(ARCHIVE)
     cluster = Cluster()
     assert (run(cluster, tmp_path, "-restore")[0], cluster.restored) == (0, [ARCHIVE])
+
+
+def test_a_negative_interval_is_refused(tmp_path):
+    """It would save without a pause, and so replace all archives within seconds."""
+    assert run(Cluster(), tmp_path / "none", "-interval=-1h") == (1, "", "-interval must not be negative\n")

@@ -137,6 +137,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Too many arguments (expected 0)")
     if context.on("ca-in-clear") and context.text("ca-key-file") and not context.on("restore"):
         return context.complain(CA_FLAGS_CONFLICT)
+    if interval_s < 0:
+        return context.complain("-interval must not be negative")
     if retain < 1:
         return context.complain("-retain must be at least 1")
     if not os.path.isdir(folder):
