@@ -7,7 +7,7 @@ the next start.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from pyconsul_agent.agent.persist import lock_data_dir
@@ -66,9 +66,14 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
     )
 
 
-def request_recovery(env: Env, survivors: Sequence[Survivor], others: Mapping[str, str]) -> None:
-    """Ask each of them to form a cluster of these and `others` (raft ID to address) alone. Raises OSError."""
-    servers = {**{one.node_id: one.address for one in survivors}, **others}
-    rows = [{"id": name, "address": address, "non_voter": False} for name, address in sorted(servers.items())]
-    for one in survivors:
-        env.files.write_atomic(f"{one.data_dir}/raft/peers.json", json.dumps(rows, indent=2).encode())
+def without_vote(survivors: Sequence[Survivor]) -> frozenset[str]:
+    """IDs of those that are behind, if they are enough to elect one of their own; autopilot gives them a vote later."""
+    most = max(one.progress for one in survivors)
+    behind = frozenset(one.node_id for one in survivors if one.progress < most)
+    return behind if 2 * len(behind) > len(survivors) else frozenset()
+
+
+def request_recovery(env: Env, data_dir: str, servers: Mapping[str, str], non_voters: Collection[str]) -> None:
+    """Ask a server to form a cluster of `servers` (raft ID to address) alone. Raises OSError."""
+    rows = [{"id": name, "address": at, "non_voter": name in non_voters} for name, at in sorted(servers.items())]
+    env.files.write_atomic(f"{data_dir}/raft/peers.json", json.dumps(rows, indent=2).encode())

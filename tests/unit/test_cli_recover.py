@@ -15,12 +15,13 @@ from pyconsul_agent.wire.raft import encode_configuration
 from testbed.loops import run_async
 from testbed.raft_cluster import Recorder
 
-IDS = [f"{n}{n}{n}{n}{n}{n}{n}{n}-0000-0000-0000-000000000000" for n in range(1, 6)]
-FIVE = Configuration(servers=tuple(Server(id=name, address=f"10.0.0.{n}:8300") for n, name in enumerate(IDS, 1)))
+IDS = [f"{n}{n}{n}{n}{n}{n}{n}{n}-0000-0000-0000-000000000000" for n in range(1, 8)]
+SEVEN = Configuration(servers=tuple(Server(id=name, address=f"10.0.0.{n}:8300") for n, name in enumerate(IDS, 1)))
+FIVE = Configuration(servers=SEVEN.servers[:5])
 
 
-def server(folder: Path, number: int, *, term: int, index: int) -> str:
-    """The data directory of a stopped server of five, with a log up to there."""
+def server(folder: Path, number: int, *, term: int, index: int, among: Configuration = FIVE) -> str:
+    """The data directory of a stopped server, with a log up to there."""
     path = folder / f"s{number}"
     (path / "raft").mkdir(parents=True)
     (path / "node-id").write_text(IDS[number - 1])
@@ -32,7 +33,7 @@ def server(folder: Path, number: int, *, term: int, index: int) -> str:
             str(path / "raft"), blocking=env.blocking.worker("raft"), wall_ns=env.clock.wall_ns, log=Recorder()
         )
         await storage.load()
-        first = LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=encode_configuration(FIVE))
+        first = LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=encode_configuration(among))
         rest = [LogEntry(index=n, term=term, type=EntryType.NOOP) for n in range(2, index + 1)]
         await storage.commit(hard_state=HardState(term=term), entries=[first, *rest])
         await storage.close()
@@ -61,6 +62,14 @@ def test_survivors_are_shown_and_asked_after_a_yes(tmp_path):
     wanted = [{"id": IDS[n], "address": f"10.0.0.{n + 1}:8300", "non_voter": False} for n in (0, 1)]
     for path in (behind, best):
         assert json.loads((Path(path) / "raft" / "peers.json").read_bytes()) == wanted
+
+
+def test_those_behind_get_no_vote_where_they_could_elect_one_of_their_own(tmp_path):
+    paths = [server(tmp_path, number, term=3, index=index, among=SEVEN) for number, index in ((1, 8), (2, 9), (3, 7))]
+    assert recover("-yes", *paths)[0] == 0
+    for path in paths:
+        rows = json.loads((Path(path) / "raft" / "peers.json").read_bytes())
+        assert [(row["id"], row["non_voter"]) for row in rows] == [(IDS[0], True), (IDS[1], False), (IDS[2], True)]
 
 
 @pytest.mark.parametrize("answer", [b"", b"y\n", b"no\n"])

@@ -7,7 +7,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 
-from pyconsul_agent.app.survivors import Survivor, examine, request_recovery
+from pyconsul_agent.app.survivors import Survivor, examine, request_recovery, without_vote
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
@@ -56,10 +56,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     if not context.on("yes") and not _agreed(context):
         return context.complain("Nothing was changed")
+    servers = {**{one.node_id: one.address for one in survivors}, **others}
+    # Every host must write the same file, and none knows how far the servers of the others came.
+    non_voters = () if others else without_vote(survivors)
     for one in survivors:
         try:
             with as_owner_of(one.data_dir):
-                request_recovery(env, [one], {**{each.node_id: each.address for each in survivors}, **others})
+                request_recovery(env, one.data_dir, servers, non_voters)
         except OSError as error:
             return context.complain(f"Error writing to {one.data_dir}: {error.strerror}")
     context.say(f"Written for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
