@@ -101,6 +101,16 @@ def test_configuration_mounted_over_ours_still_gets_a_folder_for_the_state():
     assert "-data-dir=/data" not in command("-server", configs={"/config": {"a.hcl": 'data_dir = "/data/x"'}})
 
 
+def test_flags_first_read_the_images_folder_before_any_other():
+    """It has the folder for the state and the ports. An earlier `agent -config-dir` did without it."""
+
+    def folders(*words, **facts):
+        return [word for word in command(*words, **facts) if "config-dir" in word]
+
+    assert folders("-server", "-config-dir=/etc/consul.d") == ["-config-dir=/config", "-config-dir=/etc/consul.d"]
+    assert folders("agent", "-config-dir=/etc/consul.d", files=("/data/node-id",)) == ["-config-dir=/etc/consul.d"]
+
+
 def test_interfaces_become_addresses_that_flags_may_overrule():
     words = command(
         "agent", "-bind=10.9.9.9", environ={"CONSUL_BIND_INTERFACE": "eth1", "CONSUL_CLIENT_INTERFACE": "eth0"}
@@ -124,6 +134,10 @@ def test_whoever_names_a_recursor_has_no_other():
     assert named(words=("-recursor=10.0.0.2",)) == ["-recursor=10.0.0.2"]
     assert named(configs={"/config": {**IMAGE_CONFIG, "x.json": '{"recursors": ["10.0.0.2"]}'}}) == []
     assert named(words=("agent",)) == []
+    elsewhere = {"/config": IMAGE_CONFIG, "/etc/c": {"x.hcl": 'recursors = ["10.0.0.2"]', "y.hcl": ""}}
+    assert named(words=("-config-dir", "/etc/c", "-config-dir=/etc/d"), configs=elsewhere) == []
+    assert named(words=("-config-file=/etc/c/x.hcl",), configs=elsewhere) == []
+    assert named(words=("-config-file=/etc/c/y.hcl",), configs=elsewhere) == ["-recursor=8.8.8.8"]
 
 
 def test_root_becomes_the_agents_user_and_keeps_port_53():
