@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -228,6 +229,19 @@ def test_secret_configuration_is_for_the_agent_alone(tmp_path):
     start.write_local(str(path), '{"encrypt": "x"}', None)
     assert json.loads(path.read_text()) == {"encrypt": "x"}
     assert path.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root writes for another user")
+def test_configuration_of_the_environment_needs_no_right_to_change_owners(monkeypatch):
+    def refused(*_):
+        raise PermissionError
+
+    monkeypatch.setattr(start.os, "fchown", refused)
+    with tempfile.TemporaryDirectory() as folder:
+        os.chmod(folder, 0o1777)  # as /dev/shm is
+        start.write_local(f"{folder}/local.json", "{}", (850, 851))
+        found = os.stat(f"{folder}/local.json")
+    assert (found.st_uid, found.st_mode & 0o777, os.geteuid()) == (850, 0o600, 0)
 
 
 def test_a_refusal_is_one_line_and_exit_code_1():
