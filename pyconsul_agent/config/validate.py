@@ -336,8 +336,7 @@ def _numbers(options: Options) -> None:
         raise ConfigError(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]")
     if options.register_containers not in ("", *PORTS_OF_CONTAINERS):
         raise ConfigError(
-            f"register_containers cannot be {options.register_containers!r}: "
-            f"which ports, {' or '.join(PORTS_OF_CONTAINERS)}?"
+            f"register_containers cannot be {options.register_containers!r}: it is {' or '.join(PORTS_OF_CONTAINERS)}"
         )
     if options.log_format not in LOG_FORMATS:
         raise ConfigError(f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]")

@@ -71,6 +71,11 @@ def test_what_a_flag_has_set_is_said_in_consuls_words_alone(tmp_path):
     assert error_of(tmp_path, log_level="loud").endswith("Valid log levels are: [TRACE DEBUG INFO WARN ERR ERROR]")
 
 
+def test_an_error_names_no_key_that_it_is_not_about(tmp_path):
+    (tmp_path / "a.hcl").write_text(BASE["a.hcl"] + "ports { dns = 53 }")
+    assert error_of(tmp_path, register_containers="yes").endswith("published or internal")
+
+
 FILES = (
     ("a.json", '{"services": [{"name": "a"},\n{"name": "b"}],\n"service": {"name": "c"}}'),
     ("b.hcl", 'service {\n name = "d"\n}\nservices { name = "e" }\n\nservices = [{ name = "f" }, {\n name = "g" }]'),
