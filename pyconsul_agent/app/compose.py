@@ -410,7 +410,11 @@ class Agent:
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """The sections of `consul info`."""
         return insight.stats(
-            self.state, self.delegate.stats(), version=self.options.presented.version, join_error=self._join_lan.error
+            self.state,
+            self.delegate.stats(),
+            version=self.options.presented.version,
+            join_error=self._join_lan.error,
+            name_taken_by=self.delegate.name_taken_by,
         )
 
     def host(self) -> Mapping[str, Any]:

@@ -12,9 +12,14 @@ from pyconsul_agent.version import CONSUL_REVISION
 
 
 def stats(
-    state: LocalState, of_node: Mapping[str, Mapping[str, str]], *, version: str, join_error: str = ""
+    state: LocalState,
+    of_node: Mapping[str, Mapping[str, str]],
+    *,
+    version: str,
+    join_error: str = "",
+    name_taken_by: str | None = None,
 ) -> Mapping[str, Mapping[str, str]]:
-    """The sections of `consul info`; `of_node` are those of the cluster side. Only a failed join is mentioned."""
+    """The sections of `consul info`; `of_node` are those of the cluster side. Of joins only trouble is mentioned."""
     monitors = sum(entry.check.type not in ("ttl", "") for entry in state.checks.values())
     ttls = sum(entry.check.type == "ttl" for entry in state.checks.values())
     return {
@@ -24,6 +29,7 @@ def stats(
             "checks": str(len(state.live_checks())),
             "services": str(len(state.live_services())),
             **({"join_error": join_error} if join_error else {}),
+            **({"name_taken_by": name_taken_by} if name_taken_by else {}),
         },
         "build": {"prerelease": "", "revision": CONSUL_REVISION, "version": version},
         "runtime": runtime_stats(len(asyncio.all_tasks())),

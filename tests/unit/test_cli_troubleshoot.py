@@ -42,6 +42,12 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ),
         ({"catalog": {}}, ["do the servers have ACLs on"]),
         ({"leader": ""}, ["no leader: run this command on a server"]),
+        ({"leader": "", "name_taken_by": "10.0.0.9:8301"}, ["the node at 10.0.0.9:8301 is called a too", "no leader"]),
+        (
+            {"leader": "", "join_error": "1 error occurred:\n\t* Member 'b' has conflicting node ID '1' with this\n\n"},
+            [r"a copy of another's\? Member 'b' has conflicting node ID '1' with this\Z", "no leader"],
+        ),
+        ({"leader": "", "join_error": "connection refused"}, ["no leader"]),
         ({"health": "critical"}, ["do not reach this one"]),
         ({"members": {"a": 1, "s": 1, "t": 1}}, ["the catalog does not have t yet"]),
     ],

@@ -21,6 +21,7 @@ ALIVE = 1
 DIAL_S = 2.0
 PAUSE_S = 0.25
 UDP = "udp://"
+ID_CONFLICT = "has conflicting node ID"
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "give a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
@@ -45,6 +46,8 @@ class Seen:
     health: str
     """State of this node's serfHealth, "" without one."""
     join_error: str = ""
+    name_taken_by: str = ""
+    """Address of another node that goes by this one's name."""
     dialled: Mapping[str, str] = field(default_factory=dict)
     """Configured address to what was wrong with it, "" if somebody answers there."""
     dns: str = ""
@@ -65,6 +68,7 @@ def faults_of(seen: Seen) -> list[str]:
     if not others and not (seen.is_server and seen.leader):
         faults += _alone(seen)
     if not seen.leader:
+        faults += _twins(seen, is_alone=not others)
         unknown = "the servers do not say why" if seen.is_server else "run this command on a server to see why"
         faults.append(f"there is no leader: {seen.reason or unknown}")
         return faults
@@ -101,6 +105,16 @@ def _alone(seen: Seen) -> list[str]:
     return faults
 
 
+def _twins(seen: Seen, *, is_alone: bool) -> list[str]:
+    """Another node with its name or ID keeps a server out of raft, while gossip shows it other members."""
+    faults = []
+    if seen.name_taken_by:
+        faults.append(f"the node at {seen.name_taken_by} is called {seen.name} too: give one another name with -node")
+    if not is_alone and ID_CONFLICT in seen.join_error:
+        faults.append(f"is a data directory a copy of another's? {_one_line(seen.join_error)}")
+    return faults
+
+
 def _one_line(error: str) -> str:
     """A list of errors in Go's form, without its heading and line breaks."""
     heading, *items = error.strip().split("\n\t* ")
@@ -133,6 +147,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         catalog={row["Node"]: row["ID"] for row in rows},
         health=next((check["Status"] for check in checks if check["CheckID"] == "serfHealth"), ""),
         join_error=told["Stats"]["agent"].get("join_error", ""),
+        name_taken_by=told["Stats"]["agent"].get("name_taken_by", ""),
         dialled={address: dial(address, int(debug.get("SerfPortLAN") or 8301)) for address in join},
         dns=next((url[len(UDP) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP)), ""),
         domain=(debug.get("DNSDomain") or "consul").strip("."),
