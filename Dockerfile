@@ -35,6 +35,8 @@ encodings.ascii, encodings.idna, http.client, shutil, \
 pyconsul_agent.app.process, pyconsul_agent.cli.main, pyconsul_agent.cli.commands.agent, pyconsul_agent.cli.commands.healthcheck'
 COPY docker/official.json /opt/pyconsul/
 COPY docker/start /bin/
+# Scripts around the official image call its entry point by this name.
+COPY docker/start /usr/local/bin/docker-entrypoint.sh
 COPY docker/check-container /bin/check-http
 COPY docker/check-container /bin/check-cmd
 COPY docker/config/ /config/

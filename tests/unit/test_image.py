@@ -22,6 +22,12 @@ def test_programs_of_the_image_use_the_interpreter_that_every_base_image_has():
     assert programs == dict.fromkeys(["check-container", "pyconsul-init", "start"], f"#!{python} -IS")
 
 
+def test_the_entry_point_has_the_names_of_both_images():
+    dockerfile = (ROOT / "Dockerfile").read_text()
+    for place in ("/bin/", "/usr/local/bin/docker-entrypoint.sh"):
+        assert f"COPY docker/start {place}\n" in dockerfile
+
+
 def test_servers_of_the_image_find_each_other_at_any_address():
     for path in ("docker/config/pyconsul.json", "docker/official.json"):
         config = json.loads((ROOT / path).read_text())
