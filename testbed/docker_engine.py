@@ -100,8 +100,8 @@ class FakeEngine:
                 del self._watchers[writer]
             else:
                 status, body = self._answer(path, known)
-                head = f"HTTP/1.0 {status} x\r\nApi-Version: {self.version}\r\n\r\n".encode()
-                writer.write(head + json.dumps(body).encode())
+                head = f"HTTP/1.0 {status} x\r\nApi-Version: {self.version}\r\nContent-Type: application/json\r\n\r\n"
+                writer.write((head + json.dumps(body)).encode())
                 await writer.drain()
         writer.close()
 

@@ -1,12 +1,16 @@
 """The container image's own files."""
 
+import asyncio
 import json
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
 
 from conformance.example.backend import IMAGE_CONFIG
+from testbed.docker_engine import fake_engine
+from testbed.loops import run_async
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -41,6 +45,20 @@ def test_both_configurations_of_the_image_let_a_leave_end_before_docker_kills():
     for path in ("docker/config/pyconsul.json", "docker/official.json"):
         performance = json.loads((ROOT / path).read_text())["performance"]
         assert performance == IMAGE_CONFIG["performance"] == {"raft_multiplier": 1, "leave_drain_time": "1s"}
+
+
+def test_checks_find_a_container_of_an_engine_that_has_addresses_only_by_network(tmp_path):
+    """`NetworkSettings.IPAddress` is gone in Docker 29."""
+    engine_at = runpy.run_path(str(ROOT / "docker/check-container"))["Engine"]
+
+    async def scenario():
+        async with fake_engine(tmp_path / "sock", version="1.52") as engine:
+            engine.run("web", ip="172.20.0.7")
+            engine.running["id-web"]["Image"] = "sha256:1"
+            assert "IPAddress" not in engine.running["id-web"]["NetworkSettings"]
+            return await asyncio.to_thread(lambda: engine_at(str(tmp_path / "sock")).container("id-web"))
+
+    assert run_async(scenario()) == ("id-web", "sha256:1", "172.20.0.7")
 
 
 FIRST_SIGNAL = """
