@@ -87,6 +87,13 @@ def test_servers_of_other_hosts_are_named(tmp_path):
     assert [row["address"] for row in rows] == ["10.0.0.1:8300", "10.9.9.9:8300"]
 
 
+@pytest.mark.parametrize(("peers", "is_warned"), [(1, False), (2, True)])
+def test_three_on_several_hosts_are_told_to_leave_out_who_is_behind(tmp_path, peers, is_warned):
+    path = server(tmp_path, 1, term=3, index=9, among=SEVEN)
+    _, out, _ = recover(*(f"-peer={IDS[n]}=10.0.0.{n + 1}:8300" for n in range(1, peers + 1)), path)
+    assert ("leave out those that are behind" in out) is is_warned
+
+
 def test_a_quorum_is_told_to_just_start(tmp_path):
     paths = [server(tmp_path, number, term=3, index=9) for number in (1, 2, 3)]
     code, _, err = recover("-yes", *paths)

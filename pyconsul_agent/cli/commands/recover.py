@@ -54,6 +54,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     context.say(
         "with their old data. Start the servers that are left after this; the one with the most data will lead."
     )
+    if others and len(survivors) + len(others) > 2:
+        context.say("First compare term and index on all hosts, and leave out those that are behind: they could elect")
+        context.say("one of their own, and the servers would then hold different data.")
     if not context.on("yes") and not _agreed(context):
         return context.complain("Nothing was changed")
     servers = {**{one.node_id: one.address for one in survivors}, **others}
