@@ -22,7 +22,7 @@ from pyconsul_agent.agent.checks.runners import (
     run_probe,
 )
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
-from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, TTLState
+from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.structs import sidecars
 from pyconsul_agent.structs.base import record, seconds
@@ -333,12 +333,16 @@ class Registry:
 
     def restore(self) -> None:
         """Load what an earlier process kept; a configured service or check of the same id wins."""
-        self.restore_services()
+        self.restore_services(self.saved_services())
         self.restore_checks()
 
-    def restore_services(self) -> None:
+    def saved_services(self) -> list[SavedService]:
+        """The services that are kept on disk."""
+        return self._persistence.services()
+
+    def restore_services(self, services: Iterable[SavedService]) -> None:
         """The first half of `restore`; what the configuration checks may be among them."""
-        for saved in self._persistence.services():
+        for saved in services:
             if self.state.service(saved.service.id) is not None:
                 self._persistence.remove_service(saved.service.id)
                 continue

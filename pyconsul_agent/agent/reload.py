@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import record
-from pyconsul_agent.structs.catalog import ServiceDefinition
+from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
 from pyconsul_agent.structs.service_rules import checks_of, ids_of, service_of
+from pyconsul_agent.structs.sidecars import SUFFIX, free_port
 
 
 @record
@@ -30,37 +32,66 @@ def _naming(what: str) -> Iterator[None]:
         raise ConfigError(f"{what}: {error}") from None
 
 
+def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[NodeService]) -> Definitions:
+    """With a port for each sidecar: its present one, else one that no service has, of these or of the `given` ones.
+
+    Raises ConfigError.
+    """
+    # compat: Consul assigns them anew in the order of the files, and sees only the services that it has loaded so far.
+    services = [service_of(each) for each in definitions.services]
+    asked = {number: each for number, service in enumerate(services) if (each := service.connect.sidecar_service)}
+    named = {each.port for each in services} | {each.port for each in asked.values()}
+    ports = {number: each.port for number, each in asked.items() if each.port}
+    for number in asked.keys() - ports.keys():
+        present = registry.state.service(services[number].id + SUFFIX)
+        if present is not None and present.port not in named:
+            ports[number] = present.port
+    replaced = {identity for each in definitions.services for identity in ids_of(each)}
+    taken = {*named, *ports.values(), *(each.port for each in given if each.id not in replaced)}
+    placed = list(definitions.services)
+    for number, sidecar in asked.items():
+        with _naming(f"services[{number}]"):
+            port = ports.get(number) or free_port(services[number], taken, registry.sidecar_ports)
+        taken.add(port)
+        connect = replace(services[number].connect, sidecar_service=replace(sidecar, port=port))
+        placed[number] = replace(placed[number], connect=connect)
+    return Definitions(placed, definitions.checks)
+
+
 def load(registry: Registry, definitions: Definitions) -> None:
     """Services and checks of the configuration, each with those kept from before. Raises ConfigError."""
+    saved = registry.saved_services()
+    definitions = _with_ports(registry, definitions, (each.service for each in saved))
     for number, service in enumerate(definitions.services):
         with _naming(f"services[{number}]"):
             registry.add_service(service_of(service), checks_of(service), token=service.token, from_config=True)
-    registry.restore_services()
+    registry.restore_services(saved)
     for number, check in enumerate(definitions.checks):
         with _naming(f"checks[{number}]"):
             registry.add_check(check.check_type(), service_id=check.service_id, token=check.token, from_config=True)
     registry.restore_checks()
 
 
-def examine(registry: Registry, definitions: Definitions) -> None:
-    """Raise ConfigError if `load` would; change nothing."""
+def examine(registry: Registry, definitions: Definitions) -> Definitions:
+    """Raise ConfigError if `load` would; change nothing. Gives what `exchange` takes."""
+    given, live = registry.state.given_services(), registry.state.live_services()
+    definitions = _with_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
         with _naming(f"services[{number}]"):
             registry.admit_all(checks_of(service))
-    known = {
-        identity for service in definitions.services for identity in ids_of(service)
-    } | registry.state.given_services()
+    known = {identity for service in definitions.services for identity in ids_of(service)} | given
     for number, check in enumerate(definitions.checks):
         with _naming(f"checks[{number}]"):
             registry.admit_all([check])
             if check.service_id and check.service_id not in known:
                 raise ValueError(f'ServiceID "{check.service_id}" does not exist')
+    return definitions
 
 
 def exchange(registry: Registry, definitions: Definitions) -> None:
     """Unload everything and load it again; checks that are still there keep status and output.
 
-    For `definitions` that have passed `examine`. The catalog sees only what has changed in the end.
+    For `definitions` that `examine` has given. The catalog sees only what has changed in the end.
     """
     before = registry.unload()
     load(registry, definitions)

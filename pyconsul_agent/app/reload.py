@@ -81,8 +81,7 @@ class Reloader:
             raise ConfigError("this agent has no configuration to read again")
         fresh = await self._blocking(self._reread)
         with locating(fresh.origins):
-            definitions = Definitions(fresh.services, fresh.checks)
-            examine(self._registry, definitions)
+            definitions = examine(self._registry, Definitions(fresh.services, fresh.checks))
             for text in fresh.warnings:
                 self._log.warn(text)
             self._take_over(fresh)

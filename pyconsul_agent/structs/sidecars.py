@@ -45,7 +45,7 @@ def sidecar_of(
     parent: NodeService, asked: ServiceDefinition, token: str, taken: Collection[int], ports: tuple[int, int] = PORTS
 ) -> Sidecar:
     """The sidecar of `parent`. Raises ValueError when it cannot be registered, or no port of the range is free."""
-    port = asked.port or _free_port(parent, taken, ports)
+    port = asked.port or free_port(parent, taken, ports)
     proxy = asked.proxy or ConnectProxyConfig()
     if parent.socket_path and not (proxy.local_service_address or proxy.local_service_port):
         proxy = replace(proxy, local_service_socket_path=proxy.local_service_socket_path or parent.socket_path)
@@ -84,7 +84,8 @@ def _typed(upstream: Upstream) -> Upstream:
     return upstream if upstream.destination_type else replace(upstream, destination_type="service")
 
 
-def _free_port(parent: NodeService, taken: Collection[int], ports: tuple[int, int]) -> int:
+def free_port(parent: NodeService, taken: Collection[int], ports: tuple[int, int]) -> int:
+    """The lowest of the range, for the sidecar of `parent`. Raises NoSidecarPort."""
     for port in range(ports[0], ports[1] + 1) if ports[0] > 0 else ():
         if port not in taken:
             return port
