@@ -165,7 +165,7 @@ class Registry:
         sidecar = self.sidecar_of(service, token)
         service = sidecars.without_sidecar(service)
         wanted = definitions.with_ids(list(checks), service.id, service.service)
-        for check in wanted:
+        for check in (*wanted, *(sidecar.checks if sidecar is not None else ())):
             self._admit(check, from_config)
         present = {check.check_id: check for check in self.state.checks_of(service.id)}
         self.state.add_service(self._with_defaults(service), token, from_config=from_config)

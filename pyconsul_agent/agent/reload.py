@@ -79,6 +79,8 @@ def examine(registry: Registry, definitions: Definitions) -> Definitions:
     for number, service in enumerate(definitions.services):
         with _naming(f"services[{number}]"):
             registry.admit_all(checks_of(service))
+            if (sidecar := registry.sidecar_of(service_of(service), service.token)) is not None:
+                registry.admit_all(sidecar.checks)
     known = {identity for service in definitions.services for identity in ids_of(service)} | given
     for number, check in enumerate(definitions.checks):
         with _naming(f"checks[{number}]"):

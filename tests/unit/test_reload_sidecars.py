@@ -4,7 +4,9 @@ import pytest
 
 from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService, ServiceConnect, ServiceDefinition
+from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.sidecars import SUFFIX
 from tests.unit.test_reload import configured, run
 
@@ -67,6 +69,7 @@ def test_a_start_does_not_assign_the_port_of_a_sidecar_that_is_kept_on_disk():
 @pytest.mark.parametrize(
     ("added", "reason"),
     [
+        ([service("api", check={"args": ["true"], "interval": "10s"})], "Scripts are disabled"),
         ([service("api"), service("web")], r"none left in the configured range \[21000, 21001\]"),
     ],
 )
@@ -78,3 +81,14 @@ def test_a_sidecar_that_cannot_be_registered_leaves_everything_as_it_was(added, 
         assert it.agent.state.entries() == before
 
     run(scenario, configured(services=[service("db")], ports={"sidecar_max_port": 21001}))
+
+
+def test_a_service_is_not_registered_when_a_check_of_its_sidecar_is_refused():
+    async def scenario(it):
+        script = CheckType(script_args=("true",), interval=duration(10))
+        connect = ServiceConnect(sidecar_service=ServiceDefinition(check=script))
+        with pytest.raises(ValueError, match="Scripts are disabled"):
+            it.agent._registry.add_service(NodeService(id="sent", service="sent", connect=connect), [])
+        assert it.agent.state.service("sent") is None
+
+    run(scenario)
