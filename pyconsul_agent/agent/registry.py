@@ -194,16 +194,20 @@ class Registry:
         return service if self.central is None else self.central.register(service)
 
     def sidecar_of(self, service: NodeService, token: str) -> sidecars.Sidecar | None:
-        """The sidecar that a service asks for; one that is here already keeps its port. Raises ValueError."""
+        """The sidecar that a service asks for; one that is here keeps an assigned port. Raises ValueError."""
         asked = service.connect.sidecar_service
         if asked is None:
             return None
         identity = service.id + sidecars.SUFFIX
-        present = self.state.service(identity)
-        if present is not None and not asked.port:
-            asked = replace(asked, port=present.port)
+        asked = replace(asked, port=asked.port or self.assigned_port(service.id))
         taken = {each.port for key, each in self.state.live_services().items() if key != identity}
         return sidecars.sidecar_of(service, asked, token, taken, self.sidecar_ports)
+
+    def assigned_port(self, service_id: str) -> int:
+        """The port of a service's present sidecar if it is one of `sidecar_ports`, else 0."""
+        present = self.state.service(service_id + sidecars.SUFFIX)
+        lowest, highest = self.sidecar_ports
+        return present.port if present is not None and 0 < lowest <= present.port <= highest else 0
 
     def remove_service(self, identity: str) -> bool:
         """Remove a service, its checks and its sidecar; False if there is none."""

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
 from pyconsul_agent.structs.service_rules import checks_of, ids_of, service_of
-from pyconsul_agent.structs.sidecars import SUFFIX, free_port
+from pyconsul_agent.structs.sidecars import free_port
 
 
 @record
@@ -33,7 +33,7 @@ def _naming(what: str) -> Iterator[None]:
 
 
 def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[NodeService]) -> Definitions:
-    """With a port for each sidecar: its present one, else one that no service has, of these or of the `given` ones.
+    """With a port for each sidecar: the one assigned before, else one that no service here or in `given` has.
 
     Raises ConfigError.
     """
@@ -43,9 +43,8 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
     named = {each.port for each in services} | {each.port for each in asked.values()}
     ports = {number: each.port for number, each in asked.items() if each.port}
     for number in asked.keys() - ports.keys():
-        present = registry.state.service(services[number].id + SUFFIX)
-        if present is not None and present.port not in named:
-            ports[number] = present.port
+        if (port := registry.assigned_port(services[number].id)) and port not in named:
+            ports[number] = port
     replaced = {identity for each in definitions.services for identity in ids_of(each)}
     taken = {*named, *ports.values(), *(each.port for each in given if each.id not in replaced)}
     placed = list(definitions.services)

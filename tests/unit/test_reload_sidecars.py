@@ -92,3 +92,13 @@ def test_a_service_is_not_registered_when_a_check_of_its_sidecar_is_refused():
         assert it.agent.state.service("sent") is None
 
     run(scenario)
+
+
+def test_a_sidecar_that_no_longer_names_its_port_gets_one_of_the_range():
+    async def scenario(it):
+        await reload(it, service("db"))
+        for connect in (ServiceConnect(sidecar_service=ServiceDefinition(port=20001)), ASKING):
+            it.agent._registry.add_service(NodeService(id="sent", service="sent", connect=connect), [])
+        assert ports(it) == {"db": 21000, "sent": 21001}
+
+    run(scenario, configured(services=[service("db", port=20000)]))
