@@ -69,7 +69,7 @@ def sidecar_of(
         socket_path=asked.socket_path,
         weights=asked.weights,
         locality=asked.locality or parent.locality,
-        enable_tag_override=asked.enable_tag_override or parent.enable_tag_override,
+        enable_tag_override=asked.enable_tag_override,
         proxy=proxy,
         connect=asked.connect or ServiceConnect(),
         locally_registered_as_sidecar=True,

@@ -102,3 +102,12 @@ def test_a_sidecar_that_no_longer_names_its_port_gets_one_of_the_range():
         assert ports(it) == {"db": 21000, "sent": 21001}
 
     run(scenario, configured(services=[service("db", port=20000)]))
+
+
+def test_a_sidecar_takes_the_tags_of_its_service_but_not_their_override():
+    async def scenario(it):
+        sidecars = [it.agent.state.service(name + SUFFIX) for name in ("db", "web")]
+        assert [(each.tags, each.enable_tag_override) for each in sidecars] == [(("v1",), False), (None, True)]
+
+    overridden = service("db") | {"tags": ["v1"], "enable_tag_override": True}
+    run(scenario, configured(services=[overridden, service("web", enable_tag_override=True)]))
