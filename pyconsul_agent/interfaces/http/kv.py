@@ -61,7 +61,9 @@ class KV:
         method = KVS_LIST if "recurse" in request.query else KVS_GET
         if method is KVS_GET and not key:
             raise HTTPError(400, "Missing key name")
-        reply = await self._caller.call(method, KeyRequest(datacenter=datacenter, key=key, **fields))
+        asked = KeyRequest(datacenter=datacenter, key=key, **fields)
+        del fields  # thousands may wait here
+        reply = await self._caller.call(method, asked)
         headers = meta_headers(reply)
         if not reply.entries:
             return Response(404, headers=headers)
