@@ -7,7 +7,6 @@ from typing import Any
 
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.interfaces.http.config import entry_of
-from pyconsul_agent.server.leader.entries import judged
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 
 KEY = "config_entries.bootstrap"
@@ -20,6 +19,10 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
         raise ConfigError(f"invalid config key config_entries.{foreign[0]}")
     given = section.get("bootstrap", [])
     rows = given if isinstance(given, list | tuple) else [given]
+    if not rows:
+        return ()
+    from pyconsul_agent.server.leader.entries import judged
+
     entries = []
     for place, row in enumerate(rows):
         try:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.agent.coordinates import send_coordinates
 from pyconsul_agent.agent.events import REMOTE_EXEC, Event, Events
@@ -50,13 +51,14 @@ from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import Gate
-from pyconsul_agent.interfaces.ipc import handlers as ipc
 from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.tasks import TaskOwner
-from pyconsul_agent.server.recovery import recover_if_asked
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
+
+if TYPE_CHECKING:
+    from pyconsul_agent.interfaces.ipc.handlers import IPCActions
 
 
 class Agent:
@@ -124,7 +126,7 @@ class Agent:
         self.state = parts.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
         self._events = Events(options.node_name, self.state.live_services)
         self._sync = parts.make_anti_entropy(env, self.state, node, tokens, log)
-        self._remote_exec = parts.make_remote_exec(options, env, node, tokens, log)
+        self._remote_exec = functools.cache(lambda: parts.make_remote_exec(options, env, node, tokens, log))
         self._client = parts.make_client(env, self._tls)
         self._registry = parts.make_registry(options, env, self.state, self._sync, node, self._client, self._tls, log)
         self._containers = parts.make_containers(options, env, self._registry, tokens, log)
@@ -161,12 +163,16 @@ class Agent:
         reads, writes = plain_handlers(options, self._cache, tokens), write_path(options, node, tokens)
         self._http = parts.make_http(options, env, self._pipeline, reads, writes, log)
         self._dns = parts.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
-        self._ipc = parts.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
+        self._ipc = None
+        if options.ports.rpc > 0:
+            self._ipc = parts.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
         tokens.watch(self._tokens_changed)
 
-    def _ipc_actions(self) -> ipc.IPCActions:
+    def _ipc_actions(self) -> IPCActions:
+        from pyconsul_agent.interfaces.ipc.handlers import IPCActions
+
         logs = self._logs
-        return ipc.IPCActions(
+        return IPCActions(
             leave=self.request_leave,
             reload=self.request_reload,
             stats=self.stats,
@@ -221,7 +227,7 @@ class Agent:
             await self._http.start([(host, options.ports.https) for host in options.resolved.https], tls=self._tls)
         if options.ports.dns > 0:
             await self._dns.start([(host, options.ports.dns) for host in options.resolved.dns])
-        if options.ports.rpc > 0:
+        if self._ipc is not None:
             await self._ipc.start([(host, options.ports.rpc) for host in options.resolved.rpc])
         if options.ports.grpc > 0 or options.ports.grpc_tls > 0:
             self.options = await xds.open_ports(self._grpc, options, self._tls, self._log)
@@ -274,6 +280,8 @@ class Agent:
         """What an operator asks of a server that lost its quorum comes before raft starts."""
         options = self.options
         if options.server and options.data_dir:
+            from pyconsul_agent.server.recovery import recover_if_asked
+
             log = self._log.named("server").named("raft")
             await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage(options), log)
 
@@ -332,7 +340,8 @@ class Agent:
         self._log.event("shutdown_requested")
         await self._tasks.close()
         await self._watches.stop()
-        await self._ipc.stop()
+        if self._ipc is not None:
+            await self._ipc.stop()
         await self._grpc.stop()
         await self._cache.close()
         await self._registry.stop()
@@ -456,7 +465,7 @@ class Agent:
         if self.options.disable_remote_exec:
             self._log.info("ignoring remote exec event, disabled.", event_id=event.id)
         else:
-            self._tasks.start(self._remote_exec.run(event), "remote exec")
+            self._tasks.start(self._remote_exec().run(event), "remote exec")
 
     def _server_appeared(self) -> None:
         """To a client, a new server is a reason to compare; a server has its state already."""

@@ -23,7 +23,6 @@ from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.providers import Providers
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
-from pyconsul_agent.agent.remote_exec import TEMPORARY_FOLDER, RemoteExec
 from pyconsul_agent.agent.token_file import TokenFile, kept_tokens
 from pyconsul_agent.app.debug_config import debug_config
 from pyconsul_agent.app.metrics import Metrics
@@ -37,7 +36,6 @@ from pyconsul_agent.app.settings import (
     server_config,
     wanted_certificate,
 )
-from pyconsul_agent.client.auto_encrypt import AutoEncrypt
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
@@ -55,20 +53,21 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.routes import Handler, Route, RouteTable
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
-from pyconsul_agent.interfaces.ipc import handlers as ipc
-from pyconsul_agent.interfaces.ipc.gate import CommandGate
-from pyconsul_agent.interfaces.ipc.server import IPCServer
 from pyconsul_agent.runtime.gossip.listeners import Listeners
-from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.refusals import Refusals
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.server.node import ServerNode
 
-StorageFactory = Callable[[Options], RaftStorage]
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.agent.containers.registration import Containers
+    from pyconsul_agent.agent.remote_exec import RemoteExec
+    from pyconsul_agent.client.auto_encrypt import AutoEncrypt
+    from pyconsul_agent.interfaces.ipc.handlers import IPCActions
+    from pyconsul_agent.interfaces.ipc.server import IPCServer
+    from pyconsul_agent.runtime.raft.storage import RaftStorage
+    from pyconsul_agent.server.node import ServerNode
 
-Node = ServerNode | ClientNode
+    StorageFactory = Callable[[Options], RaftStorage]
+    Node = ServerNode | ClientNode
 
 
 def make_node(
@@ -86,6 +85,8 @@ def make_node(
 ) -> Node:
     """The cluster side: a server or a client. `fatal` is told why a server cannot go on."""
     if options.server:
+        from pyconsul_agent.server.node import ServerNode
+
         providers = Providers(lambda trust: make_client(env, trust))
         return ServerNode(
             server_config(options, node_id),
@@ -121,6 +122,8 @@ def make_auto_encrypt(
     log: Log,
 ) -> AutoEncrypt:
     """What gets a certificate from the servers."""
+    from pyconsul_agent.client.auto_encrypt import AutoEncrypt
+
     dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
     wanted, named = wanted_certificate(options), log.named("auto_config")
     return AutoEncrypt(
@@ -163,6 +166,8 @@ def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens
 
 def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, log: Log) -> RemoteExec:
     """What runs the jobs of `consul exec`."""
+    from pyconsul_agent.agent.remote_exec import TEMPORARY_FOLDER, RemoteExec
+
     return RemoteExec(
         node,
         env.process,
@@ -336,21 +341,25 @@ def make_dns(
         env.random,
         log.named("dns"),
         token_bytes=env.token_bytes,
-        local=node if isinstance(node, ServerNode) else None,
+        local=None if isinstance(node, ClientNode) else node,
         cache=cache,
         meter=metrics.parts.dns,
         reads=node.reads,
-        rows=node.rows if isinstance(node, ServerNode) else None,
+        rows=None if isinstance(node, ClientNode) else node.rows,
     )
 
 
 def make_ipc(
-    options: Options, env: Env, node: Node, actions: ipc.IPCActions, tokens: OwnTokens, refused: Refusals, log: Log
+    options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, refused: Refusals, log: Log
 ) -> IPCServer:
     """The RPC of 0.5 to 0.7."""
+    from pyconsul_agent.interfaces.ipc.gate import CommandGate
+    from pyconsul_agent.interfaces.ipc.handlers import Handlers
+    from pyconsul_agent.interfaces.ipc.server import IPCServer
+
     return IPCServer(
         env.user_net,
-        ipc.Handlers(node, actions, datacenter=options.datacenter),
+        Handlers(node, actions, datacenter=options.datacenter),
         actions,
         log.named("rpc"),
         gate=CommandGate(node.tokens, tokens, refused, node=options.node_name) if options.acl.enabled else None,

@@ -8,7 +8,7 @@ import gc
 import sys
 import tempfile
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
@@ -25,9 +25,11 @@ from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, one_line
-from pyconsul_agent.runtime.raft.storage import RaftStorage, SqliteRaftStorage
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from pyconsul_agent.telemetry.sinks import StreamSink
+
+if TYPE_CHECKING:
+    from pyconsul_agent.runtime.raft.storage import RaftStorage
 
 LEAVE_TIMEOUT_S = 15.0
 NS = 1_000_000_000
@@ -77,6 +79,8 @@ def storage(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], Raft
     """
 
     def make(options: Options) -> RaftStorage:
+        from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
+
         return SqliteRaftStorage(
             f"{options.data_dir or scratch}/raft",
             blocking=env.blocking.worker("raft log"),

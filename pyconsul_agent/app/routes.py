@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.cache import Cache
@@ -40,7 +41,9 @@ from pyconsul_agent.interfaces.http.snapshot import Snapshot
 from pyconsul_agent.interfaces.http.status import Status
 from pyconsul_agent.interfaces.http.txn import Transactions
 from pyconsul_agent.interfaces.http.ui_internal import InternalUI
-from pyconsul_agent.server.node import ServerNode
+
+if TYPE_CHECKING:
+    from pyconsul_agent.server.node import ServerNode
 
 
 def routes(

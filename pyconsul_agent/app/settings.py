@@ -5,12 +5,12 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.agent.local import NodeInfo
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
-from pyconsul_agent.client.auto_encrypt import Wanted
 from pyconsul_agent.client.node import ClientConfig
 from pyconsul_agent.config.options import Gossip, Options, PortTLS
 from pyconsul_agent.config.tls import suites_of
@@ -29,6 +29,9 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
 from pyconsul_agent.swim.keyring import Keyring
+
+if TYPE_CHECKING:
+    from pyconsul_agent.client.auto_encrypt import Wanted
 
 SESSION_TTL_MIN_S = 10.0
 UNLIMITED_S = 10 * 365 * 86400.0
@@ -94,6 +97,8 @@ def grpc_tls_settings(options: Options) -> TLSSettings:
 
 def wanted_certificate(options: Options) -> Wanted:
     """What a client agent asks servers for with `auto_encrypt`."""
+    from pyconsul_agent.client.auto_encrypt import Wanted
+
     return Wanted(
         node_name=options.node_name,
         datacenter=options.datacenter,

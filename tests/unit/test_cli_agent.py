@@ -333,7 +333,19 @@ def test_an_agent_imports_rarely_used_modules_only_when_they_are_needed():
         "mimetypes",
         "pyconsul_agent.query.bexpr.expression",
         "pyconsul_agent.agent.containers.registration",
+        "pyconsul_agent.agent.remote_exec",
+        "pyconsul_agent.client.auto_encrypt",
+        "pyconsul_agent.wire.ipc",
     }
-    script = "import sys, pyconsul_agent.app.process; print(*(set(sys.argv[1:]) & set(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", script, *rare], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert done.stdout.split() == []
+    assert imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
+
+
+def test_a_client_agent_imports_no_server():
+    of_servers = {"sqlite3", "pyconsul_agent.raft", "pyconsul_agent.state", "pyconsul_agent.server.node"}
+    assert imported_by("pyconsul_agent.app.process", of_servers) == []
+
+
+def imported_by(modules, candidates):
+    script = f"import sys, {modules}; print(*(set(sys.argv[1:]) & set(sys.modules)))"
+    command = [sys.executable, "-c", script, *candidates]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()

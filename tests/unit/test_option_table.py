@@ -216,7 +216,7 @@ def inside(options):
             seen["listening"] = (
                 agent._http.addresses,
                 agent._dns.addresses,
-                agent._ipc.addresses,
+                agent._ipc and agent._ipc.addresses,
                 agent._grpc.addresses,
             )
             seen["tasks"] = sorted(task.get_name() for task in agent._tasks._tasks)
