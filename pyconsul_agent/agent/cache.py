@@ -166,6 +166,13 @@ class Cache:
         """Other `entry_fetch_rate` and `entry_fetch_max_burst` from now on (reload)."""
         self._table.limit(rate, burst)
 
+    def server_appeared(self) -> None:
+        """Refreshes that have been failing try again now, and back off anew."""
+        for slot in self._slots.values():
+            if slot.entry.error is not None:
+                slot.entry.failures = 0
+                slot.hurry.set()
+
     async def close(self) -> None:
         """Cancel every fetch and wait until they have ended. Idempotent."""
         self._closed = True

@@ -468,9 +468,10 @@ class Agent:
             self._tasks.start(self._remote_exec().run(event), "remote exec")
 
     def _server_appeared(self) -> None:
-        """To a client, a new server is a reason to compare; a server has its state already."""
+        """To a client, a new server is a reason to compare and to refresh; a server has its state already."""
         if not self.options.server:
             self._sync.server_appeared()
+            self._cache.server_appeared()
 
     def _fatal(self, error: BaseException) -> None:
         """Consensus cannot go on (the disk failed): the process must end."""
