@@ -9,6 +9,7 @@ from pyconsul_agent.raft import election
 from pyconsul_agent.sim.checkers.leader_soon import LeaderSoon
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.run import PROFILES, run_seed
+from pyconsul_agent.structs.raft import Suffrage
 from tests.sim.test_cluster import run_example
 
 IMAGE = {"rejoin_after_leave": True}
@@ -249,6 +250,39 @@ def test_t_silent_before_promotion():
         await one_cluster(run, 60)
 
     run_example(scenario, seed=60, **IMAGE)
+
+
+def test_t_replaced_under_a_new_leader():
+    """The leader that gives a replacement its vote removes the old server, though another one took the new one in."""
+
+    async def scenario(run):
+        first = run.cluster.leader
+        replaced = next(node for node in run.cluster.servers if node is not first)
+        old = replaced.agent.node_id
+
+        def suffrages():
+            leader = run.cluster.leader
+            return {each.id: each.suffrage for each in leader.raft.configuration()[0].servers} if leader else {}
+
+        replaced.kill()
+        run.replace(replaced)
+        run.cluster.readdress({replaced.name: "10.0.0.31"})
+        replaced.start()
+        await run.cluster.until("it is taken in", lambda: len(suffrages()) == 4, 30)
+        await asyncio.sleep(0.05)
+        first.kill()
+        first.start()
+        new = replaced.agent.node_id
+        await run.cluster.until("it has a vote", lambda: suffrages().get(new) == Suffrage.VOTER, 30)
+        await asyncio.sleep(0.5)
+        assert old not in suffrages()
+        first.kill()
+        await run.cluster.ready(10)
+        await run.put(replaced.name, "key", "value")
+        first.start()
+        await one_cluster(run)
+
+    run_example(scenario, seed=62, **IMAGE)
 
 
 def test_t_joined_nobody_who_stays():

@@ -160,6 +160,7 @@ class Autopilot:
             self._log.info("Promoting server", id=server_id, address=server.address, name=server.name)
             await self._membership.add_voter(server_id, server.address)
             self._standings[server_id] = replace(server, role=VOTER)
+            self._wake.set()  # beside a dead voter, the new one has only raised the quorum
 
     async def _remove_dead(self) -> None:
         configuration, _ = self._membership.configuration()
