@@ -118,7 +118,7 @@ def _reason(facts: Facts, voters: Sequence[Server], rows: Sequence[DiagnosedServ
         return _not_bootstrapped(facts)
     names = {row.id: row.name or row.address for row in rows}
     if not any(server.id == facts.own_id for server in voters):
-        unseen = [row for row in rows if row.voter and (row.gossip == "unknown" or _is_absent(row))]
+        unseen = [row for row in rows if row.voter and _is_absent(row)]
         waits = f", missing are {_list(_absence(row) for row in unseen)}" if unseen else ""
         return f"this server has no vote; the voters are {_list(names[server.id] for server in voters)}{waits}"
     needed = len(voters) // 2 + 1
@@ -151,7 +151,8 @@ def _not_bootstrapped(facts: Facts) -> str:
 
 
 def _is_absent(row: DiagnosedServer) -> bool:
-    return bool(row.dial) or row.gossip in ("failed", "left")
+    """A server that only gives its vote dials nobody: to it, one that gossip does not know is missing too."""
+    return bool(row.dial) or row.gossip in ("failed", "left") or (row.gossip == "unknown" and not row.vote)
 
 
 def _absence(row: DiagnosedServer) -> str:

@@ -90,6 +90,13 @@ def test_lost_quorum_names_the_missing_voters_and_why():
     )
 
 
+def test_voters_that_gossip_does_not_know_are_missing_though_nobody_dialed_them():
+    assert reason(raft_of("1", "2", "3", "4"), [info("1"), info("2")]) == (
+        "no quorum: 3 of 4 voters are needed, 2 can be reached; missing are 10.0.0.3:8300 (unknown), "
+        "10.0.0.4:8300 (unknown)"
+    )
+
+
 def test_one_absent_voter_of_three_is_no_reason():
     found = [info("1"), info("2"), info("3", FAILED)]
     assert reason(raft_of("1", "2", "3"), found) == "a quorum of voters can be reached: an election is due"
