@@ -299,13 +299,20 @@ def driven(membership, members, seconds, log=None):
     return left, seen, pilot
 
 
-def test_driver_promotes_at_each_judgment_and_removes_every_ten_seconds():
+def test_driver_removes_every_ten_seconds():
+    membership = Membership(configuration(*"abc", nonvoters="mx"))
+    members = [member("a"), member("b"), member("c", FAILED), member("m")]
+    left, _, _ = driven(membership, members, autopilot.REMOVAL_INTERVAL_S - 0.5)
+    assert (left, membership.removed) == ([], [])
+    left, _, _ = driven(membership, members, autopilot.REMOVAL_INTERVAL_S + 2.5)
+    assert (left, membership.removed, membership.promoted) == (["node-c"], ["x"], [])
+
+
+def test_driver_promotes_at_its_first_judgment_and_removes_right_after():
     membership = Membership(configuration(*"abc", nonvoters="dmx"))
     members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
-    left, seen, pilot = driven(membership, members, autopilot.REMOVAL_INTERVAL_S - 0.5)
-    assert (set(membership.promoted), left) == ({("d", "d:8300")}, [])
-    left, seen, pilot = driven(membership, members, autopilot.REMOVAL_INTERVAL_S + 2.5)
-    assert set(membership.promoted) == {("d", "d:8300")}
+    left, seen, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)
+    assert membership.promoted == [("d", "d:8300")]
     assert left == ["node-c"]
     assert membership.removed == ["x"]
     assert healthy(seen) == "abd"
