@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 from scripts.benches.frame import Load, Server, fleet, makes, need_wrk, parser, wrk
 from scripts.benches.rounds import NO_GOAL, WARM_S, Rounds, alternate, conclude
-from scripts.benches.ways import CLIENT, FOLLOWER, LEADER, RELAYED, Datacenter, datacenters
+from scripts.benches.ways import CACHE, CLIENT, FOLLOWER, LEADER, RELAYED, Datacenter, datacenters
 
 MANY = 10_000
 MANY_WARM_S = 1.0
@@ -101,7 +101,7 @@ CASES = {
     "client-many-stale": Case(CLIENT, f"{KEYS}?stale", 2, "many"),
     "relayed-many": Case(RELAYED, KEYS, 2, "many"),
     "client-traced": Case(CLIENT, HEALTH, 2, "traced"),
-    "client-cached": Case(CLIENT, f"{HEALTH}?cached", NO_GOAL),
+    "client-cached": Case(CACHE, f"{HEALTH}?cached", NO_GOAL),
     "client-consistent": Case(CLIENT, f"{KEY}?consistent", NO_GOAL),
     "client-closing": Case(CLIENT, KEY, NO_GOAL, "closing"),
 }

@@ -19,6 +19,8 @@ from testbed.processes import SERVER_PORT
 from testbed.waiting import wait_for
 
 LEADER, FOLLOWER, CLIENT, RELAYED = "leader", "follower", "client > leader", "client > follower"
+CACHE = "client"
+"""The client agent answers from its cache, so it does not matter which server keeps that current."""
 STEER_TRIES = 12
 STRAY_SHARE = 0.05
 """A server that got less of a client's bytes was only pinged, or told a coordinate."""
@@ -59,7 +61,7 @@ class Datacenter:
         if way in (LEADER, FOLLOWER):
             return next(server for server in self.servers if (server is leader) == (way == LEADER))
         assert self.client is not None
-        for _ in range(STEER_TRIES):
+        for _ in range(0 if way == CACHE else STEER_TRIES):
             before = sent_by(self.client)
             self.client.request("GET", "/v1/status/peers")
             if roles([self.client, *self._asked(before)], leader, self.client) == way:
@@ -76,7 +78,7 @@ class Datacenter:
     def measure(self, way: str, generate: Callable[[list[Server]], Load]) -> Load:
         """The load that `generate` puts on the first of the agents it is given, with the way that it took."""
         leader, first = self.leader(), self.entry(way)
-        before = sent_by(first) if first is self.client else None
+        before = sent_by(first) if first is self.client and way != CACHE else None
         load = generate(sorted(self.agents, key=lambda agent: agent is not first))
         passed = [first] if before is None else [first, *self._asked(before)]
         last = self.leader()
