@@ -94,7 +94,7 @@ class Autopilot:
         self._wake.set()
 
     async def run(self) -> None:
-        """Judge and promote every 2 s, look for the dead every 10 s, until cancelled.
+        """Judge and promote every 2 s, look for the dead every 10 s and after a server was added or promoted.
 
         compat: Consul promotes every 10 s. Who comes back after a leave shall soon be able to stand in for others.
         """
