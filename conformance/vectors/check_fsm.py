@@ -25,6 +25,7 @@ from pyconsul_agent.state import (
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.raft import LogEntry
+from pyconsul_agent.structs.requests import TxnResponse
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.wire.msgpack import plain
 
@@ -120,7 +121,8 @@ def result_matches(result: Any, expected: Any) -> bool:
     if "error" in expected:
         return isinstance(result, Exception) and str(result) == expected["error"]
     if expected["go_type"] == "structs.TxnResponse":
-        return same_json(plain(result), expected["json"])
+        reply = TxnResponse(results=tuple(whole(result.results())), errors=tuple(result.errors))
+        return same_json(plain(reply), expected["json"])
     return result == expected["json"] and type(result) is type(expected["json"])
 
 

@@ -44,7 +44,6 @@ from pyconsul_agent.structs.requests import (
     RegisterRequest,
     SessionRequest,
     TxnRequest,
-    TxnResponse,
 )
 from pyconsul_agent.structs.system import SystemMetadataRequest, TombstoneRequest
 from pyconsul_agent.structs.virtual_ip import ManualIPsResponse, ServiceVirtualIP
@@ -148,12 +147,8 @@ def _prepared_query(txn: Txn, body: bytes) -> None:
         raise RPCError(f"Invalid PreparedQuery operation '{request.op}'")
 
 
-def _txn(txn: Txn, body: bytes) -> TxnResponse:
-    request = read(txn, TxnRequest, body)
-    results, errors = transactions.run(txn, request.ops or ())
-    if errors:
-        return TxnResponse(results=None, errors=errors)
-    return TxnResponse(results=results, errors=None)
+def _txn(txn: Txn, body: bytes) -> transactions.Outcome:
+    return transactions.run(txn, read(txn, TxnRequest, body).ops or ())
 
 
 def _autopilot(txn: Txn, body: bytes) -> bool | None:
@@ -341,7 +336,7 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     except BaseException:
         txn.abort()
         raise
-    if isinstance(result, TxnResponse) and result.errors:
+    if isinstance(result, transactions.Outcome) and result.errors:
         txn.abort()
     else:
         txn.commit()

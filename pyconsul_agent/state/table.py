@@ -95,7 +95,7 @@ class Table(Generic[RowT]):
 
     def scan(self, prefix: bytes = b"") -> list[RowT]:
         """Rows whose keys have `prefix`, in key order."""
-        return [self.rows[key] for key in self.keys(prefix)]
+        return list(self._rows_of(self.keys(prefix)))
 
     def lookup(self, index: str, key: bytes) -> list[RowT]:
         """Rows found under `key` in the secondary `index`, in primary key order."""

@@ -13,9 +13,10 @@ from pyconsul_agent.state import intention, kv, registration
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import Txn, check_key, row_id, service_key
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.base import changed
+from pyconsul_agent.structs.base import changed, record
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.slices import Steps, mapped
 from pyconsul_agent.structs.txn import (
     TxnCheckOp,
     TxnError,
@@ -31,19 +32,31 @@ from pyconsul_agent.structs.txn import (
 GET_OR_EMPTY = "get-or-empty"
 
 
-def run(txn: Txn, ops: Sequence[TxnOp]) -> tuple[tuple[TxnResult, ...], tuple[TxnError, ...]]:
-    """Results and errors of the operations; with any error the results are worthless."""
-    results: list[TxnResult] = []
+@record
+class Outcome:
+    """The rows that the operations gave, or their errors. Only the server that answers makes results of the rows."""
+
+    rows: Sequence[TxnResult | DirEntry]
+    errors: Sequence[TxnError]
+
+    def results(self) -> Steps[list[TxnResult]]:
+        """In slices: one `get-tree` may give the whole table."""
+        return mapped(self.rows, lambda row: TxnResult(kv=row) if isinstance(row, DirEntry) else row)
+
+
+def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
+    """Try every operation."""
+    rows: list[TxnResult | DirEntry] = []
     errors: list[TxnError] = []
     for place, op in enumerate(ops):
         try:
-            results += _run_one(txn, op)
+            rows += _run_one(txn, op)
         except RPCError as error:
             errors.append(TxnError(op_index=place, what=str(error)))
-    return tuple(results), tuple(errors)
+    return Outcome(() if errors else rows, errors)
 
 
-def _run_one(txn: Txn, op: TxnOp) -> list[TxnResult]:
+def _run_one(txn: Txn, op: TxnOp) -> Sequence[TxnResult | DirEntry]:
     if op.kv is not None:
         return _kv(txn, op.kv)
     if op.node is not None:
@@ -67,18 +80,18 @@ def _text(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def _kv(txn: Txn, op: TxnKVOp) -> list[TxnResult]:
+def _kv(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
     if op.verb == "get-tree":
-        return [TxnResult(kv=row) for row in txn.tables.kvs.scan(op.dir_ent.key)]
+        return txn.tables.kvs.scan(op.dir_ent.key)
     if op.verb == GET_OR_EMPTY:
-        return [TxnResult(kv=txn.tables.kvs.get(op.dir_ent.key) or DirEntry(key=op.dir_ent.key))]
+        return [txn.tables.kvs.get(op.dir_ent.key) or DirEntry(key=op.dir_ent.key)]
     verb = _KV_VERBS.get(op.verb)
     if verb is None:
         raise RPCError(f'unknown KV verb "{op.verb}"')
     row = verb(txn, op.dir_ent)
     if row is None:
         return []
-    return [TxnResult(kv=row if op.verb == "get" else changed(row, value=None))]
+    return [row if op.verb == "get" else changed(row, value=None)]
 
 
 def _kv_delete(txn: Txn, entry: DirEntry) -> None:

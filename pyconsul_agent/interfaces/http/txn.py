@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from pyconsul_agent.acl.access import TXN_READS, TXN_WRITES
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.interfaces.http.kv import validate_key
 from pyconsul_agent.interfaces.http.later_members import later_service
 from pyconsul_agent.interfaces.http.params import (
@@ -25,7 +27,8 @@ from pyconsul_agent.structs.base import changed, struct, wire
 from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import TXN_APPLY, TXN_READ
-from pyconsul_agent.structs.requests import TxnReadRequest, TxnRequest
+from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
+from pyconsul_agent.structs.slices import mapped
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnError, TxnKVOp, TxnNodeOp, TxnOp, TxnResult, TxnServiceOp
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
@@ -90,14 +93,14 @@ class Transactions:
             refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
             asked = TxnRequest(datacenter=datacenter, ops=ops, token=token_of(request, self._defaults))
             reply = await self._caller.call(TXN_APPLY, asked)
-            shown = Ordered(Results=self._results(reply.results, reply.errors), Errors=self._errors(reply.errors))
+            shown = Ordered(Results=await self._results(reply), Errors=self._errors(reply.errors))
             return self._answer(request, shown, {})
         fields = read_fields(request, self._defaults)
         read = await self._caller.call(TXN_READ, TxnReadRequest(datacenter=datacenter, ops=ops, **fields))
         if self._defaults.presented.later_errors and read.errors and read.errors[0].what.startswith(UNREAD):
             read = replace(read, index=0, known_leader=False)
         shown = Ordered(
-            Results=self._results(read.results, read.errors),
+            Results=await self._results(read),
             Errors=self._errors(read.errors),
             Index=read.index,
             LastContact=read.last_contact,
@@ -119,9 +122,10 @@ class Transactions:
             return [replace(error, what=reworded(error.what)) for error in errors]
         return errors or None
 
-    def _results(self, results: tuple[TxnResult, ...] | None, errors: object) -> list[TxnResult] | None:
+    async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Each result under the name of its kind; null when the transaction failed."""
-        return None if errors else [_result(each, self._defaults.presented.later_members) for each in results or ()]
+        shown = partial(_result, self._defaults.presented.later_members)
+        return None if reply.errors else await paced(mapped(reply.results or (), shown))
 
     def _answer(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if shown["Errors"] else 200
@@ -185,7 +189,7 @@ def _one(body: OpBody, datacenter: str) -> TxnOp:
     return TxnOp(check=body.check)
 
 
-def _result(result: TxnResult, later: bool) -> TxnResult:
+def _result(later: bool, result: TxnResult) -> TxnResult:
     """The result as it is shown."""
     if result.kv is not None and result.kv.value == b"":
         return TxnResult(kv=changed(result.kv, value=None))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
+from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
 from pyconsul_agent.server.acl.txn import TxnJudge
 from pyconsul_agent.server.blocking import Blocking
@@ -21,9 +23,11 @@ from pyconsul_agent.structs.base import changed, record
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
-from pyconsul_agent.structs.txn import TxnError, TxnOp, TxnResult
+from pyconsul_agent.structs.txn import TxnError, TxnOp
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
+
+ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)
 
 
 @record
@@ -34,9 +38,17 @@ class _Checked:
     places: Sequence[int]
     errors: tuple[TxnError, ...]
 
-    def placed(self, errors: Iterable[TxnError]) -> tuple[TxnError, ...]:
-        """What running `ops` gave, by their places in the request."""
-        return tuple(replace(error, op_index=self.places[error.op_index], what=bounded(error.what)) for error in errors)
+    def placed(self, outcome: transactions.Outcome) -> tuple[TxnError, ...]:
+        """The errors of running `ops`, by their places in the request."""
+        return tuple(
+            replace(error, op_index=self.places[error.op_index], what=bounded(error.what)) for error in outcome.errors
+        )
+
+    async def reply(self, form: type[ReplyT], outcome: transactions.Outcome) -> ReplyT:
+        """The answer to running `ops`."""
+        if outcome.errors:
+            return form(results=None, errors=self.placed(outcome))
+        return form(results=tuple(await paced(outcome.results())), errors=None)
 
 
 class Txn:
@@ -83,22 +95,23 @@ class Txn:
         if not errors and any(held_by_another(self._store, entry) for entry in locks):
             # Tried on the state as it is. When the log came to it, the end of the holder's session might be before it,
             # which may have begun since the barrier, and so the delay. An earlier operation may free the lock, though.
-            _, errors = self._tried(asked)
+            errors = asked.placed(self._tried(asked))
         if errors:
             return TxnResponse(results=None, errors=errors)
         body = changed(request, ops=tuple(asked.ops))
         result = await propose(self._proposer, CommandType.TXN, body, prefix="raft apply failed: ")
-        if not isinstance(result, TxnResponse):
+        if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")
-        return replace(result, errors=asked.placed(result.errors)) if result.errors else result
+        return await asked.reply(TxnResponse, result)
 
     async def _without_entry(self, request: TxnRequest, who: ResolvedToken) -> TxnResponse:
         """A transaction that only reads, from the current state: reading gives no right to an entry in the log."""
         if self._prove is not None:
             await self._prove()
         asked = self._checked(request.ops or (), who)
-        results, errors = ((), asked.errors) if asked.errors else self._tried(asked)
-        return TxnResponse(results=None if errors else results, errors=errors or None)
+        if asked.errors:
+            return TxnResponse(results=None, errors=asked.errors)
+        return await asked.reply(TxnResponse, self._tried(asked))
 
     async def read(self, request: TxnReadRequest, *, who: ResolvedToken) -> TxnReadResponse:
         """Run operations that only read."""
@@ -107,16 +120,13 @@ class Txn:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
             # compat: later versions say nothing of index and leader when the state was not read.
             return refusal if self._gate.presented.later_errors else self._blocking.finish(refusal)
-        results, errors = self._tried(asked)
-        reply = TxnReadResponse(results=None if errors else results, errors=errors or None)
-        return self._blocking.finish(reply)
+        return self._blocking.finish(await asked.reply(TxnReadResponse, self._tried(asked)))
 
-    def _tried(self, asked: _Checked) -> tuple[tuple[TxnResult, ...], tuple[TxnError, ...]]:
-        """Results and errors that the operations have now. Nothing is written."""
+    def _tried(self, asked: _Checked) -> transactions.Outcome:
+        """The outcome that the operations have now. Nothing is written."""
         txn = self._store.begin(0)
         try:
-            results, errors = transactions.run(txn, asked.ops)
-            return results, asked.placed(errors)
+            return transactions.run(txn, asked.ops)
         finally:
             txn.abort()
 

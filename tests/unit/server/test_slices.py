@@ -10,12 +10,15 @@ import pytest
 from pyconsul_agent.acl.authorizer import MANAGE, authorizer
 from pyconsul_agent.acl.filters import visible
 from pyconsul_agent.acl.policies import Authorizers, PolicyText
+from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.acl.rules import READ, parse_rules
 from pyconsul_agent.env.pacing import WAKES_PER_ITERATION, WakeQueue
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.acl.guard import _hidden
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.kvs import KeyValues
+from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import kv, node_index
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import FEW_MAX, Table
@@ -23,17 +26,20 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServices
 from pyconsul_agent.structs.health import HealthCheck, NodeInfo
 from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import (
     IndexedDirEntries,
     IndexedNodeDump,
     IndexedNodeServices,
     IndexedServices,
     KeyRequest,
+    TxnReadRequest,
     TxnReadResponse,
+    TxnRequest,
     TxnResponse,
 )
 from pyconsul_agent.structs.slices import LARGE, SLICE, whole
-from pyconsul_agent.structs.txn import TxnResult
+from pyconsul_agent.structs.txn import TxnKVOp, TxnOp, TxnResult
 from pyconsul_agent.wire import msgpack, netrpc, sliced
 from pyconsul_agent.wire.go import gojson
 
@@ -78,6 +84,26 @@ async def test_a_write_during_the_slices_of_a_blocking_read_ends_it_if_it_concer
         await asyncio.sleep(0)
     assert read.done() is ends
     read.cancel()
+
+
+@pytest.mark.parametrize("writes", [False, True])
+async def test_a_large_tree_in_a_transaction_lets_the_loop_turn_and_shows_nothing_written_meanwhile(writes):
+    store = filled()
+
+    async def apply(kind, body):
+        return StateMachine(store, float).apply(LogEntry(index=2, data=bytes([kind]) + body))
+
+    blocking = SimpleNamespace(finish=lambda reply: reply)
+    endpoints = Txn(store, SimpleNamespace(apply=apply), blocking, float, ready=bool)
+    tree, write = (TxnOp(kv=TxnKVOp(verb=verb, dir_ent=DirEntry(key=b"k/"))) for verb in ("get-tree", "delete"))
+    run, request = (
+        (endpoints.apply, TxnRequest(ops=(tree, write))) if writes else (endpoints.read, TxnReadRequest(ops=(tree,)))
+    )
+    call = asyncio.ensure_future(run(request, who=UNRESTRICTED))
+    await asyncio.sleep(0)
+    assert not call.done()
+    kv.set_value(store, 3, KEYS[-1], b"new")
+    assert [(each.kv.key, each.kv.value) for each in (await call).results] == [(key, b"old") for key in KEYS]
 
 
 def test_a_large_deletion_wakes_exactly_those_who_watch_its_keys():
