@@ -17,7 +17,7 @@ from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Endpoint, Proposer
 from pyconsul_agent.state import txn as transactions
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import changed, record
 from pyconsul_agent.structs.commands import CommandType
@@ -83,19 +83,14 @@ class Txn:
 
     async def apply(self, request: TxnRequest, *, who: ResolvedToken) -> TxnResponse:
         """Write; refusals are in the reply's errors, with the place of their operation."""
-        locks = [op.kv.dir_ent for op in request.ops or () if op.kv is not None and op.kv.verb == "lock"]
-        if locks and (not self._ready() or any(held_by_another(self._store, entry) for entry in locks)):
-            if who is not UNRESTRICTED and (errors := self._checked(request.ops or (), who).errors):
-                return TxnResponse(results=None, errors=errors)  # a barrier is an entry in the log too
-            await self._proposer.barrier()  # the end of the holder's session, and so the delay, may not be applied yet
         asked = self._checked(request.ops or (), who)
-        errors = asked.errors
-        if not errors and who is not UNRESTRICTED and not any(map(_writes, asked.ops)):
+        if not asked.errors and who is not UNRESTRICTED and not any(map(_writes, asked.ops)):
             return await self._without_entry(request, who)
-        if not errors and any(held_by_another(self._store, entry) for entry in locks):
-            # Tried on the state as it is. When the log came to it, the end of the holder's session might be before it,
-            # which may have begun since the barrier, and so the delay. An earlier operation may free the lock, though.
-            errors = asked.placed(self._tried(asked))
+        errors = asked.errors
+        if not errors and self._is_doubtful(asked):
+            await self._proposer.barrier()
+            asked = self._checked(request.ops or (), who)
+            errors = asked.errors or (asked.placed(self._tried(asked)) if self._is_doubtful(asked) else ())
         if errors:
             return TxnResponse(results=None, errors=errors)
         body = changed(request, ops=tuple(asked.ops))
@@ -103,6 +98,21 @@ class Txn:
         if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")
         return await asked.reply(TxnResponse, result)
+
+    def _is_doubtful(self, asked: _Checked) -> bool:
+        """Whether the operations must succeed on the current state before they may enter the log.
+
+        A lock that another holds: the end of the holder's session, and so the delay, may come before it in the log.
+        compat: a `cas` of a node or check that fails for another cause than its index. Consul overlooks that failure
+        and commits the other operations, so the servers of a mixed cluster would differ.
+        """
+        compares = False
+        for op in asked.ops:
+            if op.kv is None:
+                compares |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
+            elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
+                return True
+        return compares and bool(self._tried(asked).errors)
 
     async def _without_entry(self, request: TxnRequest, who: ResolvedToken) -> TxnResponse:
         """A transaction that only reads, from the current state: reading gives no right to an entry in the log."""
@@ -179,8 +189,10 @@ class Txn:
             check = op.check.check
             if problem := catalog_expectation_problem(check):
                 raise RPCError(problem)
-            # One without ID that an earlier release has stored can still be deleted.
             check_id = check_id_of(check) if op.check.verb in ("set", "cas") else check.check_id or check.name
+            # Consul cannot apply this. One without ID that an earlier release has stored can still be deleted.
+            if not (check.node and check_id) and check_key(check.node, check_id) not in self._store.tables.checks.rows:
+                raise RPCError("check lookup failed: index error: object is missing a value for this index")
             return replace(op, check=replace(op.check, check=replace(check, check_id=check_id)))
         return op
 

@@ -1,0 +1,80 @@
+"""Commands that a server of Consul would apply differently, or could not restore, never reach the log."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.server.endpoints.catalog import checked_registration
+from pyconsul_agent.server.endpoints.txn import Txn
+from pyconsul_agent.state import registration
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.catalog import Node
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.raft import LogEntry
+from pyconsul_agent.structs.requests import RegisterRequest, TxnRequest
+from pyconsul_agent.structs.txn import TxnCheckOp, TxnError, TxnNodeOp, TxnOp
+
+NAMELESS = HealthCheck(node="n", status="passing")
+REFUSAL = "Must provide check ID or name"
+
+
+@pytest.mark.parametrize("checks", [{"check": NAMELESS}, {"checks": (NAMELESS,)}])
+def test_a_registration_with_a_nameless_check_is_refused(checks):
+    with pytest.raises(RPCError, match=REFUSAL):
+        checked_registration(RegisterRequest(node="n", address="10.0.0.1", **checks))
+
+
+def register(store, node, *checks):
+    with store.begin(1) as txn:
+        registration.put_node(txn, Node(node=node, address="10.0.0.1"))
+        for check in checks:
+            registration.put_check(txn, check)
+
+
+async def applied(op, *checks, at_barrier=lambda store: None):
+    """The errors of a transaction, and how many entries it made, where node n has `checks`."""
+    store, entries = Store(), []
+    register(store, "n", *checks)
+
+    async def barrier():
+        at_barrier(store)
+
+    async def apply(kind, body):
+        entries.append(body)
+        return StateMachine(store, float).apply(LogEntry(index=2, data=bytes([kind]) + body))
+
+    endpoint = Txn(store, SimpleNamespace(apply=apply, barrier=barrier), None, float, ready=lambda: True)
+    return (await endpoint.apply(TxnRequest(ops=(op,)), who=UNRESTRICTED)).errors, len(entries)
+
+
+def check_op(verb, node, check_id):
+    return TxnOp(check=TxnCheckOp(verb=verb, check=HealthCheck(node=node, check_id=check_id)))
+
+
+@pytest.mark.parametrize(
+    ("op", "refusal"),
+    [
+        (check_op("set", "n", ""), REFUSAL),
+        (check_op("cas", "n", ""), REFUSAL),
+        (check_op("delete", "n", ""), "check lookup failed: index error: object is missing a value for this index"),
+        (check_op("delete", "", "c"), "check lookup failed: index error: object is missing a value for this index"),
+        (check_op("cas", "absent", "c"), "Missing node registration"),
+        (
+            TxnOp(node=TxnNodeOp(verb="cas", node=Node(node="n", address="10.0.0.2"))),
+            'failed to set node "n", index is stale',
+        ),
+    ],
+)
+async def test_a_transaction_that_consul_might_judge_differently_makes_no_entry(op, refusal):
+    assert await applied(op) == ((TxnError(op_index=0, what=refusal),), 0)
+
+
+async def test_a_stored_check_without_id_can_be_deleted():
+    assert await applied(check_op("delete", "n", ""), NAMELESS) == (None, 1)
+
+
+async def test_a_comparison_is_judged_behind_the_entries_that_are_on_their_way():
+    assert await applied(check_op("cas", "new", "c"), at_barrier=lambda store: register(store, "new")) == (None, 1)
