@@ -36,7 +36,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self
 
@@ -330,6 +330,14 @@ class ConnectionLost(NetError):
 
 class NetTimeout(NetError):
     """The peer did not answer in time."""
+
+
+def multi_error(problems: Sequence[str]) -> str:
+    """Problems as Consul lists them, empty if there are none."""
+    if not problems:
+        return ""
+    noun = "error" if len(problems) == 1 else "errors"
+    return f"{len(problems)} {noun} occurred:\n" + "".join(f"\t* {problem}\n" for problem in problems) + "\n"
 
 
 def one_line(text: str) -> str:

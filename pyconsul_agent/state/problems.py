@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import RPCError, multi_error
 from pyconsul_agent.wire.go.gotypes import quote
 
 META_PAIRS_MAX = 64
@@ -17,8 +17,7 @@ HTTP_METHODS = frozenset(["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONN
 
 def several(problems: list[str]) -> RPCError:
     """Several complaints in one error, as the original joins them."""
-    head = "1 error occurred:" if len(problems) == 1 else f"{len(problems)} errors occurred:"
-    return RPCError(head + "".join(f"\n\t* {problem}" for problem in problems) + "\n\n")
+    return RPCError(multi_error(problems))
 
 
 def meta_problems(meta: Mapping[str, str] | None) -> list[str]:

@@ -39,7 +39,7 @@ from dataclasses import Field, field, fields
 from functools import cache
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, NewType, TypeVar, dataclass_transform
+from typing import Any, NewType, TypeVar, cast, dataclass_transform
 
 from pyconsul_agent.records import compile_function, dataclass
 
@@ -162,6 +162,21 @@ def changed(old: ClassT, **fields_: Any) -> ClassT:
     for name, item in fields_.items():
         setattr(new, name, item)
     return new
+
+
+def converted(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
+    """A struct of type `form` with `fields_`, and else with the fields of `source` that have the same names."""
+    kind: Any = type(source)
+    new: ClassT = _converter(kind, cast(type, form))(source)
+    fill(new, **fields_)
+    return new
+
+
+@cache
+def _converter(kind: type, form: type) -> Callable[[Any], Any]:
+    known = {each.name for each in fields(kind)}
+    shared = ", ".join(f"{each.name}=source.{each.name}" for each in fields(form) if each.name in known)
+    return compile_function("source", [f"return form({shared})"], {"form": form})
 
 
 @cache

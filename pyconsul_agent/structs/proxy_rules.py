@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
+from pyconsul_agent.errors import multi_error
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition, Upstream
 
 CONNECT_PROXY = "connect-proxy"
 GATEWAYS = ("mesh-gateway", "terminating-gateway", "ingress-gateway")
 DESTINATION_TYPES = ("", "service", "prepared_query")
 LOOPBACK = "127.0.0.1"
-
-
-def multi_error(problems: Sequence[str]) -> str:
-    """Problems as Consul lists them, empty if there are none."""
-    if not problems:
-        return ""
-    noun = "error" if len(problems) == 1 else "errors"
-    return f"{len(problems)} {noun} occurred:\n" + "".join(f"\t* {problem}\n" for problem in problems) + "\n"
 
 
 def service_problems(service: NodeService) -> str:

@@ -11,8 +11,9 @@ from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.agent_view import AgentMember, member_json
 from pyconsul_agent.interfaces.http.filters import filtered
+from pyconsul_agent.interfaces.http.handlers import Handlers
 from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -57,14 +58,14 @@ class Identity:
     primary_datacenter: str = ""
 
 
-class AgentEndpoints:
+class AgentEndpoints(Handlers):
     """The handlers."""
 
     def __init__(self, identity: Identity, delegate: Delegate, actions: AgentActions, defaults: Defaults) -> None:
+        super().__init__(defaults)
         self._identity = identity
         self._delegate = delegate
         self._actions = actions
-        self._defaults = defaults
 
     def show(self, identity: Identity) -> None:
         """Show this from now on (reload)."""
@@ -187,9 +188,6 @@ class AgentEndpoints:
             raise bad_request(f"Unknown log level: {request.query.get('loglevel')}")
         as_json = request.query.get("logjson") not in ("", "false")
         return Response(stream=self._actions.monitor(level, json_lines=as_json))
-
-    def _json(self, value: object, request: Request) -> Response:
-        return json_response(value, request, pretty=self._defaults.pretty)
 
 
 __all__ = ["AgentActions", "AgentEndpoints", "Identity"]

@@ -13,7 +13,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, Unrestricte
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.registry import NotTTL, Registry, complete_service
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import reason_of
+from pyconsul_agent.errors import multi_error, reason_of
 from pyconsul_agent.interfaces.http.agent_rights import (
     on_node,
     require_check,
@@ -34,6 +34,7 @@ from pyconsul_agent.interfaces.http.agent_view import (
     service_json,
 )
 from pyconsul_agent.interfaces.http.filters import filtered_checks, filtered_services
+from pyconsul_agent.interfaces.http.handlers import Handlers, decoded, name_in_path
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     filtered_headers,
@@ -41,18 +42,17 @@ from pyconsul_agent.interfaces.http.params import (
     refuse_later_fields,
     refuse_namespaces,
 )
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, secret_of
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, secret_of
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import STATUSES, CheckDefinition, CheckType
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.proxy_rules import multi_error
 from pyconsul_agent.structs.requests import WAIT_DEFAULT
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, service_of
 from pyconsul_agent.structs.sidecars import NoSidecarPort
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
+from pyconsul_agent.wire.go.gojson_reader import mismatch, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 
 FAULTS: Mapping[About, tuple[int, str]] = {
@@ -69,13 +69,13 @@ FAULTS: Mapping[About, tuple[int, str]] = {
 """What is answered to a fault in a service's definition. Faults that are not here are taken."""
 
 
-class AgentServices:
+class AgentServices(Handlers):
     """The handlers. They see only the registry, and who asks."""
 
     def __init__(self, registry: Registry, defaults: Defaults, tokens: TokenResolver | None = None) -> None:
         """`tokens` None: ACLs are off."""
+        super().__init__(defaults)
         self._registry = registry
-        self._defaults = defaults
         self._tokens = tokens or Unrestricted()
 
     def routes(self) -> list[Route]:
@@ -168,10 +168,7 @@ class AgentServices:
     async def register(self, request: Request) -> Response:
         """Register a service with its checks."""
         refuse_namespaces(request)
-        try:
-            body = decode(ServiceDefinition, parse(request.body))
-        except ValueError as error:
-            raise HTTPError(400, f"Request decode failed: {error}") from None
+        body = decoded(request, ServiceDefinition)
         refuse_later_fields(body, self._defaults)
         for fault in faults(body):
             if fault.about in FAULTS:
@@ -228,9 +225,7 @@ class AgentServices:
 
     async def service_maintenance(self, request: Request) -> Response:
         """Put a service in or out of maintenance."""
-        identity = request.path.removeprefix("/v1/agent/service/maintenance/")
-        if not identity:
-            raise HTTPError(400, "Missing service ID")
+        identity = name_in_path(request, "/v1/agent/service/maintenance/", "Missing service ID")
         enable = _enable(request)
         reason, token = request.query.get("reason"), secret_of(request.query, request.headers)
         self._require_service(request, identity)
@@ -256,10 +251,7 @@ class AgentServices:
     async def register_check(self, request: Request) -> Response:
         """Register a check of the node or of a service."""
         refuse_namespaces(request)
-        try:
-            body = decode(CheckDefinition, parse(request.body))
-        except ValueError as error:
-            raise HTTPError(400, f"Request decode failed: {error}") from None
+        body = decoded(request, CheckDefinition)
         if not body.name:
             raise HTTPError(400, "Missing check name")
         if body.status and body.status not in STATUSES:
@@ -334,9 +326,7 @@ class AgentServices:
 
     async def health_by_id(self, request: Request) -> Response:
         """The state of one local service, as status code and body."""
-        identity = request.path.removeprefix("/v1/agent/health/service/id/")
-        if not identity:
-            raise HTTPError(500, "Bad request: Missing serviceID")
+        identity = name_in_path(request, "/v1/agent/health/service/id/", "Bad request: Missing serviceID", 500)
         service = self._registry.state.service(identity)
         if service is None:
             reason = f"ServiceId {identity} not found"
@@ -353,9 +343,7 @@ class AgentServices:
 
     async def health_by_name(self, request: Request) -> Response:
         """The state of all local instances of a service; the worst is the status code."""
-        name = request.path.removeprefix("/v1/agent/health/service/name/")
-        if not name:
-            raise HTTPError(500, "Bad request: Missing service Name")
+        name = name_in_path(request, "/v1/agent/health/service/name/", "Bad request: Missing service Name", 500)
         allow(request.rights.service_read(name), "service:read", name)
         found = [
             self._health_of(service)
@@ -390,11 +378,6 @@ class AgentServices:
         if _wants_text(request):
             return Response(HEALTH_STATUS[status], status.encode(), "text/plain", headers)
         return self._json(shown, request, status=HEALTH_STATUS[status], headers=headers)
-
-    def _json(
-        self, value: Any, request: Request, *, status: int = 200, headers: dict[str, str] | None = None
-    ) -> Response:
-        return json_response(value, request, status=status, headers=headers, pretty=self._defaults.pretty)
 
     def _none_of(self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]) -> Response:
         """The list for a caller who may read no entry, without going through them. `keep` refuses a bad filter."""

@@ -8,6 +8,7 @@ from pyconsul_agent.acl.access import VALID
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.cache import Cache, Kind
+from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -16,7 +17,6 @@ from pyconsul_agent.structs.intention import Intention, enforced
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
 from pyconsul_agent.structs.methods import INTENTION_MATCH
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.spiffe import parse_identity
 
 MATCHES = Kind("intention-match", INTENTION_MATCH)
@@ -44,10 +44,7 @@ class Authorization:
 
     async def authorize(self, request: Request) -> Response:
         """Whether the holder of an identity may connect to a service of this agent."""
-        try:
-            body = decode(ConnectAuthorizeRequest, parse(request.body))
-        except ValueError as error:
-            raise bad_request(f"Request decode failed: {error}") from None
+        body = decoded(request, ConnectAuthorizeRequest, BAD_BODY)
         if not body.target:
             raise bad_request("Target service must be specified")
         allow(request.rights.service_write(body.target), "service:write", body.target)

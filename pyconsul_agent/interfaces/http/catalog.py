@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent import cache
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
 from pyconsul_agent.interfaces.http.later_members import later_service, later_service_node
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     asks_peer,
-    datacenter_of,
+    datacenter_read,
     meta_headers,
     node_meta_of,
     read_fields,
@@ -28,6 +28,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.reads import read, read_cached, translated
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.methods import (
@@ -66,13 +67,27 @@ def service_json(service: NodeService) -> NodeService:
 ENTERPRISE = " - Namespaces are a Consul Enterprise feature"
 
 
-class Catalog:
-    """The handlers."""
+def service_request(
+    request: Request, defaults: Defaults, prefix: str, *, with_tags: bool = True, connect: bool = False
+) -> ServiceSpecificRequest:
+    """A read of the service that the path names behind `prefix`. Raises HTTPError."""
+    fields = read_fields(request, defaults, discovery=True)
+    refuse_namespaces(request)
+    tags = request.query.all("tag") if with_tags else []
+    return ServiceSpecificRequest(
+        node_meta_filters=node_meta_of(request),
+        source=source_of(request, defaults),
+        service_name=name_in_path(request, prefix, "Missing service name"),
+        service_tags=tuple(tags) if tags else None,
+        tag_filter=bool(tags),
+        connect=connect,
+        merge_central_config=MERGE in request.query,
+        **fields,
+    )
 
-    def __init__(self, caller: Caller, defaults: Defaults, agent_cache: cache.Cache) -> None:
-        self._caller = caller
-        self._defaults = defaults
-        self._cache = agent_cache
+
+class Catalog(CachingHandlers):
+    """The handlers."""
 
     def routes(self) -> list[Route]:
         return [
@@ -102,13 +117,13 @@ class Catalog:
         if HealthCheck() in (body.checks or ()):
             raise HTTPError(400, "Request decode failed: a check is null")  # compat: the original crashes at this
         await self._caller.call(CATALOG_REGISTER, body)
-        return json_response(True, request, pretty=self._defaults.pretty)
+        return self._json(True, request)
 
     async def deregister(self, request: Request) -> Response:
         """Remove a check, a service, or a node with everything. An `Address` is accepted and ignored."""
         body = self._body(DeregisterRequest, request, ignored="address")
         await self._caller.call(CATALOG_DEREGISTER, body)
-        return json_response(True, request, pretty=self._defaults.pretty)
+        return self._json(True, request)
 
     def _body(self, form: type[BodyT], request: Request, *, ignored: str = "") -> BodyT:
         refuse_namespaces(request)
@@ -131,7 +146,7 @@ class Catalog:
         complaint = b""
         asked = DatacentersRequest()
         try:
-            asked = DatacentersRequest(**read_fields(request, self._defaults))
+            asked = converted(datacenter_read(request, self._defaults), DatacentersRequest)
         except HTTPError as error:
             complaint = error.text.encode("utf-8", "surrogateescape")
         if asked.use_cache:
@@ -139,7 +154,7 @@ class Catalog:
             reply, headers = found.value, found.headers
         else:
             reply, headers = await self._caller.call(CATALOG_LIST_DATACENTERS, asked), {}
-        response = json_response(reply, request, headers=headers, pretty=self._defaults.pretty)
+        response = self._json(reply, request, headers)
         if complaint:
             response = text_response((complaint + response.body).decode("utf-8", "surrogateescape"), status=400)
         return response
@@ -168,22 +183,7 @@ class Catalog:
         return await self._instances(request, "/v1/catalog/connect/", connect=True)
 
     async def _instances(self, request: Request, prefix: str, *, connect: bool) -> Response:
-        fields = read_fields(request, self._defaults, discovery=True)
-        refuse_namespaces(request)
-        tags = request.query.all("tag")
-        asked = ServiceSpecificRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            node_meta_filters=node_meta_of(request),
-            source=source_of(request, self._defaults),
-            service_name=request.path[len(prefix) :],
-            service_tags=tuple(tags) if tags else None,
-            tag_filter=bool(tags),
-            connect=connect,
-            merge_central_config=MERGE in request.query,
-            **fields,
-        )
-        if not asked.service_name:
-            raise HTTPError(400, "Missing service name")
+        asked = service_request(request, self._defaults, prefix, connect=connect)
         reply, headers = await read_cached(self._caller, self._cache, cache.SERVICE_NODES, asked)
         rows = [
             row
@@ -217,10 +217,8 @@ class Catalog:
     async def gateway_services(self, request: Request) -> Response:
         """The services that a gateway serves."""
         fields = read_fields(request, self._defaults, discovery=True)
-        name = request.path.removeprefix("/v1/catalog/gateway-services/")
-        if not name:
-            raise HTTPError(400, "Missing gateway name")
-        asked = ServiceSpecificRequest(datacenter=datacenter_of(request, self._defaults), service_name=name, **fields)
+        name = name_in_path(request, "/v1/catalog/gateway-services/", "Missing gateway name")
+        asked = ServiceSpecificRequest(service_name=name, **fields)
         reply = await read(self._caller, CATALOG_GATEWAY_SERVICES, asked)
         if self._defaults.presented.complete_empty_answers:
             return self._answer(request, reply.services or (), reply, asked)
@@ -230,27 +228,15 @@ class Catalog:
         return later_service(service_json(service)) if self._defaults.presented.later_members else service_json(service)
 
     def _datacenter_request(self, request: Request) -> DCSpecificRequest:
-        fields = read_fields(request, self._defaults, discovery=True)
-        refuse_namespaces(request)
+        fields = self._read_fields(request, discovery=True)
         return DCSpecificRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            node_meta_filters=node_meta_of(request),
-            source=source_of(request, self._defaults),
-            **fields,
+            node_meta_filters=node_meta_of(request), source=source_of(request, self._defaults), **fields
         )
 
     def _node_request(self, request: Request, prefix: str) -> NodeSpecificRequest:
-        fields = read_fields(request, self._defaults, discovery=True)
-        refuse_namespaces(request)
-        node = request.path[len(prefix) :]
-        if not node:
-            raise HTTPError(400, "Missing node name")
-        return NodeSpecificRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            node=node,
-            merge_central_config=MERGE in request.query,
-            **fields,
-        )
+        fields = self._read_fields(request, discovery=True)
+        node = name_in_path(request, prefix, "Missing node name")
+        return NodeSpecificRequest(node=node, merge_central_config=MERGE in request.query, **fields)
 
     def _answer(
         self,

@@ -12,14 +12,8 @@ from itertools import chain, islice
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
-from pyconsul_agent.interfaces.http.params import (
-    Defaults,
-    datacenter_of,
-    limit_of,
-    meta_headers,
-    read_fields,
-    refuse_namespaces,
-)
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers
+from pyconsul_agent.interfaces.http.params import Defaults, limit_of, meta_headers, read_fields, refuse_namespaces
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.pipeline import status_of
@@ -47,12 +41,11 @@ Form = Callable[[IndexedChanges, bool], bytes]
 """Renders a reply, with or without values."""
 
 
-class Changes:
+class Changes(ServerHandlers):
     """The handler."""
 
     def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
+        super().__init__(caller, defaults)
         self._pacer = Pacer()
         self._last: dict[tuple[Form, bool], tuple[IndexedChanges, bytes]] = {}
 
@@ -116,7 +109,7 @@ class Changes:
         if "before" in query and (streams or not before):
             raise bad_request("before is an index above 0, and a stream has none")
         return ChangesRequest(
-            datacenter=datacenter_of(request, self._defaults), follows=follows, after=after, kinds=kinds or None,
+            follows=follows, after=after, kinds=kinds or None,
             key=key, prefix=prefix, service=query.get("service"), node=query.get("node"),
             limit=limit_of(request, LIMIT_MAX), newest=_is_on(request, "newest"), values=_is_on(request, "values"),
             before=before, **fields,

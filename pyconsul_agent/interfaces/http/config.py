@@ -2,30 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import Any
 
-from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.kv import parse_uint_parameter
-from pyconsul_agent.interfaces.http.params import (
-    Defaults,
-    datacenter_of,
-    meta_headers,
-    read_fields,
-    refuse_namespaces,
-    require_of_servers,
-    token_of,
-)
+from pyconsul_agent.errors import multi_error
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parsed
+from pyconsul_agent.interfaces.http.params import meta_headers, refuse_namespaces, require_of_servers
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import (
-    HTTPError,
-    Request,
-    Response,
-    bad_request,
-    json_response,
-    text_response,
-)
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.config_entry import MeshConfigEntry, ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
     ALL_KINDS,
@@ -54,7 +40,6 @@ from pyconsul_agent.structs.methods import (
     CONFIG_ENTRY_LIST,
     CONFIG_ENTRY_LIST_ALL,
 )
-from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.version import DEFAULT, Presented
 from pyconsul_agent.wire.go import mapstructure
 from pyconsul_agent.wire.go.gojson import Ordered, render
@@ -97,8 +82,7 @@ def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     entry, unused = mapstructure.decode(form, value, later=presented.later_entries)
     foreign = sorted(name for name in unused if name.replace("_", "").lower() not in INDEXES)
     if foreign:
-        head = "1 error occurred:" if len(foreign) == 1 else f"{len(foreign)} errors occurred:"
-        raise ValueError(head + "".join(f"\n\t* {_invalid(name, presented)}" for name in foreign) + "\n\n")
+        raise ValueError(multi_error([_invalid(name, presented) for name in foreign]))
     # compat: a null inside takes every 1.10 server of the cluster down, and again at each start.
     if isinstance(entry, ProxyConfigEntry) and _has_null(entry.config or {}):
         raise ValueError("Config may not contain null")
@@ -156,12 +140,8 @@ def _with_member(shown: Ordered, name: str, empty: Any, *, after: str) -> Ordere
     return Ordered(members)
 
 
-class ConfigEntries:
+class ConfigEntries(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         single = (("GET", self.read), ("DELETE", self.delete))
@@ -181,19 +161,11 @@ class ConfigEntries:
         self._require_stored(entry)
         op = "upsert"
         if text := request.query.get("cas"):
-            try:
-                entry = replace(entry, modify_index=parse_uint(text))
-            except ValueError as error:
-                raise HTTPError(500, str(error)) from None
+            entry = replace(entry, modify_index=parsed(parse_uint, text, 500))
             op = "upsert-cas"
-        asked = ConfigEntryRequest(
-            op=op,
-            datacenter=datacenter_of(request, self._defaults),
-            entry=entry,
-            token=token_of(request, self._defaults),
-        )
+        asked = ConfigEntryRequest(op=op, entry=entry, **self._write_fields(request))
         done = await self._caller.call(CONFIG_ENTRY_APPLY, asked)
-        return json_response(done, request, pretty=self._defaults.pretty)
+        return self._json(done, request)
 
     def _require_stored(self, entry: ConfigEntry) -> None:
         """Raises HTTPError for a kind or field that a server would refuse less clearly, or drop."""
@@ -205,34 +177,29 @@ class ConfigEntries:
     async def read(self, request: Request) -> Response:
         """One entry, or the list of a kind (of all kinds if none is named)."""
         kind, slash, name = request.path[len(PREFIX) :].partition("/")
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
-        asked = ConfigEntryQuery(kind=kind, name=name, datacenter=datacenter_of(request, self._defaults), **fields)
+        fields = self._read_fields(request)
+        asked = ConfigEntryQuery(kind=kind, name=name, **fields)
         presented = self._defaults.presented
         if kind in LATER_KINDS and not presented.later_entries:
             raise HTTPError(500, f"invalid config entry kind: {kind}")
         if not slash:
             listed = await self._list(asked)
             rows = [entry_json(entry, presented) for entry in listed.entries or () if entry is not None]
-            headers = meta_headers(listed)
-            return json_response(rows, request, pretty=self._defaults.pretty, headers=headers)
+            return self._json(rows, request, meta_headers(listed))
         reply = await read(self._caller, CONFIG_ENTRY_GET, asked, error_headers=False)
         if reply.entry is None:
             words = f"Config entry not found for {quote(kind)} / {quote(name)}"
             return text_response(words, status=404, headers=meta_headers(reply))
-        headers = meta_headers(reply)
-        return json_response(entry_json(reply.entry, presented), request, pretty=self._defaults.pretty, headers=headers)
+        return self._json(entry_json(reply.entry, presented), request, meta_headers(reply))
 
     async def _list(self, asked: ConfigEntryQuery) -> IndexedConfigEntries | IndexedGenericConfigEntries:
         """The reply of `ConfigEntry.List` names one kind for all entries, so several kinds cannot travel in it."""
         if asked.filter and self._defaults.presented.entry_filter:
             require_of_servers("entry_filter", "filter", self._defaults)
+        if asked.kind or (asked.filter and self._defaults.presented.entry_filter):
             return await read(self._caller, CONFIG_ENTRY_LIST, asked, error_headers=False)
-        if asked.kind:
-            return await read(self._caller, CONFIG_ENTRY_LIST, asked, error_headers=False)
-        options = {field.name: getattr(asked, field.name) for field in fields(QueryOptions)}
         kinds = tuple(KINDS) if self._defaults.gate.refusal("later_entries", "") else ALL_KINDS
-        of_all = ConfigEntryListAllRequest(kinds=kinds, datacenter=asked.datacenter, **options)
+        of_all = converted(asked, ConfigEntryListAllRequest, kinds=kinds)
         return await read(self._caller, CONFIG_ENTRY_LIST_ALL, of_all, error_headers=False)
 
     async def delete(self, request: Request) -> Response:
@@ -247,15 +214,10 @@ class ConfigEntries:
         entry: ConfigEntry = MeshConfigEntry() if form is MeshConfigEntry else _named(form, name)
         if cas := self._defaults.presented.config_delete_cas and request.query.get("cas"):
             require_of_servers("config_delete_cas", "deleting with cas", self._defaults)
-            entry = replace(entry, modify_index=parse_uint_parameter(cas))
-        asked = ConfigEntryRequest(
-            op="delete-cas" if cas else "delete",
-            datacenter=datacenter_of(request, self._defaults),
-            entry=entry,
-            token=token_of(request, self._defaults),
-        )
+            entry = replace(entry, modify_index=parsed(parse_uint, cas, 500))
+        asked = ConfigEntryRequest(op="delete-cas" if cas else "delete", entry=entry, **self._write_fields(request))
         reply = await self._caller.call(CONFIG_ENTRY_DELETE, asked)
-        return json_response(reply.deleted if cas else {}, request, pretty=self._defaults.pretty)
+        return self._json(reply.deleted if cas else {}, request)
 
 
 def _named(form: Any, name: str) -> ConfigEntry:

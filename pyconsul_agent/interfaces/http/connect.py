@@ -7,20 +7,11 @@ from __future__ import annotations
 
 from dataclasses import fields as fields_of
 from dataclasses import replace
-from typing import Any
 
-from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.params import (
-    Defaults,
-    ReadFields,
-    datacenter_of,
-    datacenter_read,
-    meta_headers,
-    read_fields,
-    refuse_namespaces,
-)
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import ReadFields, datacenter_read, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryChainRequest
 from pyconsul_agent.structs.federation import FederationStateQuery
@@ -41,12 +32,8 @@ FEDERATION = "/v1/internal/federation-state/"
 GATEWAY_MODES = ("", "none", "local", "remote")
 
 
-class Connect:
+class Connect(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         chain = (("GET", self.chain), ("POST", self.chain))
@@ -62,23 +49,16 @@ class Connect:
             Route(FEDERATION, (("GET", self.federation_state),), OPERATOR_READ, blocking=True),
         ]
 
-    def _answer(self, request: Request, value: Any, headers: dict[str, str] | None = None) -> Response:
-        return json_response(value, request, pretty=self._defaults.pretty, headers=headers)
-
     # --- chains ---------------------------------------------------------------------------------------------------
 
     async def chain(self, request: Request) -> Response:
         """The compiled discovery chain of a service, with overrides in the body of a POST."""
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
-        name = request.path[len(CHAIN) :]
-        if not name:
-            raise bad_request("Missing chain name")
+        fields = self._read_fields(request)
+        name = name_in_path(request, CHAIN, "Bad request: Missing chain name")
         asked = DiscoveryChainRequest(
             name=name,
             evaluate_in_datacenter=request.query.get("compile-dc"),
             evaluate_in_partition="default" if self._defaults.presented.later_entry_answers else None,
-            datacenter=datacenter_of(request, self._defaults),
             **fields,
         )
         if request.method == "POST":
@@ -87,29 +67,25 @@ class Connect:
         headers = meta_headers(reply, asked)
         if asked.use_cache:
             headers["X-Cache"] = "MISS"
-        return self._answer(request, Ordered(Chain=_chain_json(reply.chain)), headers)
+        return self._json(Ordered(Chain=_chain_json(reply.chain)), request, headers)
 
     # --- federation -----------------------------------------------------------------------------------------------
 
     async def federation_states(self, request: Request) -> Response:
         """The federation state of every datacenter."""
         reply = await read(self._caller, FEDERATION_STATE_LIST, datacenter_read(request, self._defaults))
-        return self._answer(request, reply.states or (), meta_headers(reply))
+        return self._json(reply.states or (), request, meta_headers(reply))
 
     async def mesh_gateways(self, request: Request) -> Response:
         """The mesh gateways of every datacenter."""
         reply = await read(self._caller, FEDERATION_STATE_LIST_MESH_GATEWAYS, datacenter_read(request, self._defaults))
-        return self._answer(request, reply.datacenter_nodes or {}, meta_headers(reply))
+        return self._json(reply.datacenter_nodes or {}, request, meta_headers(reply))
 
     async def federation_state(self, request: Request) -> Response:
         """The federation state of one datacenter."""
         fields: ReadFields = read_fields(request, self._defaults)
-        name = request.path[len(FEDERATION) :]
-        if not name:
-            raise bad_request("Missing datacenter name")
-        asked = FederationStateQuery(
-            target_datacenter=name, datacenter=datacenter_of(request, self._defaults), **fields
-        )
+        name = name_in_path(request, FEDERATION, "Bad request: Missing datacenter name")
+        asked = FederationStateQuery(target_datacenter=name, **fields)
         reply = await read(self._caller, FEDERATION_STATE_GET, asked)
         if reply.state is None:
             raise HTTPError(404, f"Federation state not found: {name}", headers=meta_headers(reply))
@@ -118,7 +94,7 @@ class Connect:
         shown.update((name, value) for name, value in render(reply).items() if name != "State")
         if self._defaults.presented.later_members:
             shown["ResultsFilteredByACLs"] = False
-        return self._answer(request, shown, meta_headers(reply))
+        return self._json(shown, request, meta_headers(reply))
 
 
 def _chain_json(chain: CompiledDiscoveryChain | None) -> object:

@@ -10,6 +10,7 @@ from pyconsul_agent.acl.access import ANYONE, VALID
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.interfaces.http.handlers import BAD_BODY, CachingHandlers, decoded
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_of,
@@ -18,13 +19,12 @@ from pyconsul_agent.interfaces.http.params import (
     token_of,
 )
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CARequest, IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.methods import CONNECT_CA_CONFIGURATION_GET, CONNECT_CA_CONFIGURATION_SET, CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
 LEAF = "/v1/agent/connect/ca/leaf/"
@@ -38,13 +38,11 @@ class LeafSource(Protocol):
     ) -> Awaitable[Cached[IssuedCert]]: ...
 
 
-class CAEndpoints:
+class CAEndpoints(CachingHandlers):
     """The handlers."""
 
     def __init__(self, caller: Caller, defaults: Defaults, cache: Cache, leaves: LeafSource) -> None:
-        self._caller = caller
-        self._defaults = defaults
-        self._cache = cache
+        super().__init__(caller, defaults, cache)
         self._leaves = leaves
 
     def routes(self) -> list[Route]:
@@ -64,7 +62,7 @@ class CAEndpoints:
             raise bad_request("The 'pem' query parameter must be a boolean value") from None
         reply = await read(self._caller, CONNECT_CA_ROOTS, datacenter_read(request, self._defaults))
         if not as_pem:
-            return self._answer(request, _roots_json(reply), meta_headers(reply))
+            return self._json(_roots_json(reply), request, meta_headers(reply))
         found = [pem for root in reply.roots or () for pem in (root.root_cert, *(root.intermediate_certs or ()))]
         return Response(
             body="".join(f"{pem.strip()}\n" for pem in found).encode("utf-8", "surrogateescape"),
@@ -76,19 +74,16 @@ class CAEndpoints:
         found = await self._cache.get(
             CA_ROOTS, replace(datacenter_read(request, self._defaults), token="")
         )  # the same for everybody
-        return self._answer(request, _roots_json(found.value), meta_headers(found.value) | found.headers)
+        return self._json(_roots_json(found.value), request, meta_headers(found.value) | found.headers)
 
     async def configuration(self, request: Request) -> Response:
         """The configuration of the CA."""
         config = await self._caller.call(CONNECT_CA_CONFIGURATION_GET, datacenter_read(request, self._defaults))
-        return self._answer(request, config)
+        return self._json(config, request)
 
     async def set_configuration(self, request: Request) -> Response:
         """Replace the configuration of the CA; another key rotates the root."""
-        try:
-            config = decode(CAConfiguration, parse(request.body))
-        except ValueError as error:
-            raise bad_request(f"Request decode failed: {error}") from None
+        config = decoded(request, CAConfiguration, BAD_BODY)
         datacenter, token = datacenter_of(request, self._defaults), token_of(request, self._defaults)
         await self._caller.call(
             CONNECT_CA_CONFIGURATION_SET, CARequest(datacenter=datacenter, token=token, config=config)
@@ -106,10 +101,7 @@ class CAEndpoints:
         finally:
             allow(request.rights.service_write(name), "service:write", name)
         found = await self._leaves(name, asked)
-        return self._answer(request, found.value, {**found.headers, "X-Consul-Index": str(found.value.modify_index)})
-
-    def _answer(self, request: Request, value: object, headers: dict[str, str] | None = None) -> Response:
-        return json_response(value, request, pretty=self._defaults.pretty, headers=headers)
+        return self._json(found.value, request, {**found.headers, "X-Consul-Index": str(found.value.modify_index)})
 
 
 def _roots_json(reply: IndexedCARoots) -> Ordered:

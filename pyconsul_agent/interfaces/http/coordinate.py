@@ -6,16 +6,10 @@ from dataclasses import replace
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.params import (
-    Defaults,
-    datacenter_of,
-    datacenter_read,
-    meta_headers,
-    read_fields,
-    token_of,
-)
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
+from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.methods import (
@@ -26,17 +20,15 @@ from pyconsul_agent.structs.methods import (
     Empty,
 )
 from pyconsul_agent.structs.requests import CoordinateUpdateRequest, NodeSpecificRequest
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 NODE_READ = by_servers("node:read")
 
 
-class Coordinates:
+class Coordinates(ServerHandlers):
     """The handlers. While coordinates are disabled each of them says so."""
 
     def __init__(self, caller: Caller, defaults: Defaults, *, enabled: bool = True) -> None:
-        self._caller = caller
-        self._defaults = defaults
+        super().__init__(caller, defaults)
         self._enabled = enabled
 
     def routes(self) -> list[Route]:
@@ -56,7 +48,7 @@ class Coordinates:
         self._refuse_if_disabled()
         reply = await self._caller.call(COORDINATE_LIST_DATACENTERS, Empty())
         shown = [replace(area, coordinates=area.coordinates or ()) for area in reply or ()]
-        return json_response(shown, request, pretty=self._defaults.pretty)
+        return self._json(shown, request)
 
     async def nodes(self, request: Request) -> Response:
         """The coordinates of every node, or of those in a segment."""
@@ -64,19 +56,19 @@ class Coordinates:
         asked = datacenter_read(request, self._defaults)
         reply = await read(self._caller, COORDINATE_LIST_NODES, asked)
         rows = self._of_segment(request, reply.coordinates or ())
-        return json_response(rows, request, headers=meta_headers(reply), pretty=self._defaults.pretty)
+        return self._json(rows, request, meta_headers(reply))
 
     async def node(self, request: Request) -> Response:
         """The coordinates of a node; 404 when it has none."""
         self._refuse_if_disabled()
         fields = read_fields(request, self._defaults)
         node = request.path.removeprefix("/v1/coordinate/node/")
-        asked = NodeSpecificRequest(datacenter=datacenter_of(request, self._defaults), node=node, **fields)
+        asked = NodeSpecificRequest(node=node, **fields)
         reply = await read(self._caller, COORDINATE_NODE, asked)
         rows = self._of_segment(request, reply.coordinates or ())
         if not rows:
             return Response(404, headers=meta_headers(reply) if self._defaults.presented.coordinate_404_index else {})
-        return json_response(rows, request, headers=meta_headers(reply), pretty=self._defaults.pretty)
+        return self._json(rows, request, meta_headers(reply))
 
     @staticmethod
     def _of_segment(request: Request, rows: tuple[Coordinate, ...]) -> list[Coordinate]:
@@ -88,14 +80,9 @@ class Coordinates:
     async def update(self, request: Request) -> Response:
         """Take a node's coordinate; it shows after the leader's next batch."""
         self._refuse_if_disabled()
-        try:
-            body = decode(CoordinateUpdateRequest, parse(request.body))
-        except ValueError as error:
-            raise HTTPError(400, f"Request decode failed: {error}") from None
+        body = decoded(request, CoordinateUpdateRequest)
         if body.coord is None:
             raise HTTPError(400, "Request decode failed: Coord is missing")
-        asked = replace(
-            body, datacenter=datacenter_of(request, self._defaults), token=token_of(request, self._defaults)
-        )
+        asked = replace(body, **self._write_fields(request))
         await self._caller.call(COORDINATE_UPDATE, asked)
         return Response()

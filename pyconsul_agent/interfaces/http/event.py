@@ -12,8 +12,9 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.events import Event, Events, filter_problem
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import Forbidden, RPCError
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, filtered_headers, read_fields, token_of
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers, read_fields
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.methods import INTERNAL_EVENT_FIRE
@@ -23,7 +24,7 @@ from pyconsul_agent.wire.go.gojson import Ordered
 FIRE = "/v1/event/fire/"
 
 
-class EventEndpoints:
+class EventEndpoints(ServerHandlers):
     """The handlers. `uuid` makes identities."""
 
     def __init__(
@@ -33,10 +34,9 @@ class EventEndpoints:
         uuid: Callable[[], str],
         defaults: Defaults,
     ) -> None:
-        self._caller = caller
+        super().__init__(caller, defaults)
         self._events = events
         self._uuid = uuid
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         return [
@@ -46,9 +46,7 @@ class EventEndpoints:
 
     async def fire(self, request: Request) -> Response:
         """Broadcast an event; the answer is the event with its id."""
-        name = request.path.removeprefix(FIRE)
-        if not name:
-            raise HTTPError(400, "Missing name")
+        name = name_in_path(request, FIRE, "Missing name")
         query = request.query
         event = Event(
             id=self._uuid(),
@@ -60,19 +58,14 @@ class EventEndpoints:
         )
         if problem := filter_problem(event):
             raise HTTPError(500, problem)
-        asked = EventFireRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            name=name,
-            payload=event.encode(),
-            token=token_of(request, self._defaults),
-        )
+        asked = EventFireRequest(name=name, payload=event.encode(), **self._write_fields(request))
         try:
             await self._caller.call(INTERNAL_EVENT_FIRE, asked)
         except RPCError as error:
             # compat: whoever refuses it, the text is the bare one; a token that nobody knows is no refusal here.
             denied = isinstance(error, Forbidden)
             raise HTTPError(403 if denied else 500, DENIED if denied else str(error)) from None
-        return json_response(event_json(event), request, pretty=self._defaults.pretty)
+        return self._json(event_json(event), request)
 
     async def list(self, request: Request) -> Response:
         """The events kept, of all names or one; blocks while `index` is that of the newest."""
@@ -97,7 +90,7 @@ class EventEndpoints:
         headers = filtered_headers(request, self._defaults, len(shown), total)
         headers["X-Consul-Index"] = str(_index(shown))
         rows = [event_json(event) for event in shown]
-        return json_response(rows, request, headers=headers, pretty=self._defaults.pretty)
+        return self._json(rows, request, headers)
 
     def _visible(self, name: str, rights: Authorizer) -> Sequence[Event]:
         if rights.events.highest < READ:

@@ -7,21 +7,12 @@ from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.agent import cache
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.interfaces.http.agent_view import check_json
-from pyconsul_agent.interfaces.http.catalog import MERGE, service_json
+from pyconsul_agent.interfaces.http.catalog import service_json, service_request
+from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
 from pyconsul_agent.interfaces.http.later_members import later_instance
-from pyconsul_agent.interfaces.http.params import (
-    Defaults,
-    asks_peer,
-    datacenter_of,
-    meta_headers,
-    node_meta_of,
-    read_fields,
-    refuse_namespaces,
-    source_of,
-)
+from pyconsul_agent.interfaces.http.params import asks_peer, meta_headers, node_meta_of, source_of
 from pyconsul_agent.interfaces.http.reads import read, translated
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
@@ -50,13 +41,8 @@ STREAMING = 1
 """Of `QueryMeta.backend`."""
 
 
-class Health:
+class Health(CachingHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults, agent_cache: cache.Cache) -> None:
-        self._caller = caller
-        self._defaults = defaults
-        self._cache = agent_cache
 
     def routes(self) -> list[Route]:
         return [
@@ -70,47 +56,37 @@ class Health:
 
     async def node(self, request: Request) -> Response:
         """The checks of a node."""
-        fields = read_fields(request, self._defaults, discovery=True)
-        refuse_namespaces(request)
-        node = request.path.removeprefix("/v1/health/node/")
-        if not node:
-            raise HTTPError(400, "Missing node name")
-        asked = NodeSpecificRequest(datacenter=datacenter_of(request, self._defaults), node=node, **fields)
+        fields = self._read_fields(request, discovery=True)
+        node = name_in_path(request, "/v1/health/node/", "Missing node name")
+        asked = NodeSpecificRequest(node=node, **fields)
         return self._checks(request, await read(self._caller, HEALTH_NODE_CHECKS, asked), asked)
 
     async def checks(self, request: Request) -> Response:
         """The checks of a service."""
-        asked = self._service_request(request, "/v1/health/checks/", with_tags=False)
+        asked = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
         return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, asked), asked)
 
     async def state(self, request: Request) -> Response:
         """The checks in a state, or in `any`."""
-        fields = read_fields(request, self._defaults, discovery=True)
-        refuse_namespaces(request)
-        state = request.path.removeprefix("/v1/health/state/")
-        if not state:
-            raise HTTPError(400, "Missing check state")
+        fields = self._read_fields(request, discovery=True)
+        state = name_in_path(request, "/v1/health/state/", "Missing check state")
         asked = ChecksInStateRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            node_meta_filters=node_meta_of(request),
-            source=source_of(request, self._defaults),
-            state=state,
-            **fields,
+            node_meta_filters=node_meta_of(request), source=source_of(request, self._defaults), state=state, **fields
         )
         return self._checks(request, await read(self._caller, HEALTH_CHECKS_IN_STATE, asked), asked)
 
     async def service(self, request: Request) -> Response:
         """The instances of a service with their checks."""
-        return await self._instances(request, self._service_request(request, "/v1/health/service/"))
+        return await self._instances(request, service_request(request, self._defaults, "/v1/health/service/"))
 
     async def connect(self, request: Request) -> Response:
         """The instances that offer Connect for a service."""
-        asked = self._service_request(request, "/v1/health/connect/")
-        return await self._instances(request, replace(asked, connect=True))
+        asked = service_request(request, self._defaults, "/v1/health/connect/", connect=True)
+        return await self._instances(request, asked)
 
     async def ingress(self, request: Request) -> Response:
         """The ingress gateways of a service."""
-        asked = self._service_request(request, "/v1/health/ingress/")
+        asked = service_request(request, self._defaults, "/v1/health/ingress/")
         return await self._instances(request, replace(asked, ingress=True))
 
     async def _instances(self, request: Request, asked: ServiceSpecificRequest) -> Response:
@@ -143,24 +119,6 @@ class Health:
         """
         waits = asked.use_cache or asked.min_query_index > 0
         return self._defaults.use_streaming and waits and cache.can_be_followed(asked)
-
-    def _service_request(self, request: Request, prefix: str, *, with_tags: bool = True) -> ServiceSpecificRequest:
-        fields = read_fields(request, self._defaults, discovery=True)
-        refuse_namespaces(request)
-        name = request.path[len(prefix) :]
-        if not name:
-            raise HTTPError(400, "Missing service name")
-        tags = request.query.all("tag") if with_tags else []
-        return ServiceSpecificRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            node_meta_filters=node_meta_of(request),
-            source=source_of(request, self._defaults),
-            service_name=name,
-            service_tags=tuple(tags) if tags else None,
-            tag_filter=bool(tags),
-            merge_central_config=MERGE in request.query,
-            **fields,
-        )
 
     def _checks(self, request: Request, reply: IndexedHealthChecks, asked: QueryOptions) -> Response:
         checks, headers = reply.health_checks or (), meta_headers(reply, asked)

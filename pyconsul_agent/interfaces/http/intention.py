@@ -4,18 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import ConsulError, PermissionDenied
-from pyconsul_agent.interfaces.http.params import (
-    Defaults,
-    datacenter_of,
-    meta_headers,
-    read_fields,
-    refuse_namespaces,
-    token_of,
-)
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.structs.intention_requests import (
@@ -45,12 +38,8 @@ SET_BY_SERVERS = ("createdat", "updatedat", "hash")
 NOT_FOUND = "Intention not found"
 
 
-class Intentions:
+class Intentions(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         exact = (("GET", self.exact), ("PUT", self.put_exact), ("DELETE", self.delete_exact))
@@ -65,23 +54,18 @@ class Intentions:
             Route(PREFIX, single, access),
         ]
 
-    def _answer(self, request: Request, value: object, headers: dict[str, str] | None = None) -> Response:
-        return json_response(value, request, pretty=self._defaults.pretty, headers=headers)
-
     # --- reads ----------------------------------------------------------------------------------------------------
 
     async def list(self, request: Request) -> Response:
         """Every intention, those of higher precedence first."""
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
-        asked = IntentionListRequest(datacenter=datacenter_of(request, self._defaults), **fields)
+        fields = self._read_fields(request)
+        asked = IntentionListRequest(**fields)
         reply = await read(self._caller, INTENTION_LIST, asked)
-        return self._answer(request, reply.intentions or (), meta_headers(reply))
+        return self._json(reply.intentions or (), request, meta_headers(reply))
 
     async def match(self, request: Request) -> Response:
         """What applies to each of the names given."""
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
+        fields = self._read_fields(request)
         by = _required(request, "by")
         if by not in ("source", "destination"):
             raise HTTPError(500, "'by' parameter must be one of 'source' or 'destination'")
@@ -89,25 +73,19 @@ class Intentions:
         names = [_name_of("name", text) for text in request.query.all("name")]
         partition = NAMESPACE if self._defaults.presented.later_entry_answers else None
         entries = tuple(IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name) for name in names)
-        asked = IntentionQueryRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            match=IntentionQueryMatch(type=by, entries=entries),
-            **fields,
-        )
+        asked = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, asked)
         rows = {name: found or () for name, found in zip(names, reply.matches or (), strict=False)}
         headers = meta_headers(reply, asked)
         if asked.use_cache:
             headers["X-Cache"] = "MISS"
-        return self._answer(request, rows, headers)
+        return self._json(rows, request, headers)
 
     async def check(self, request: Request) -> Response:
         """Whether a source may connect to a destination."""
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
+        fields = self._read_fields(request)
         source, destination = _pair(request, self._defaults)
         asked = IntentionQueryRequest(
-            datacenter=datacenter_of(request, self._defaults),
             check=IntentionQueryCheck(
                 source_ns=NAMESPACE,
                 source_name=source,
@@ -118,15 +96,13 @@ class Intentions:
             **fields,
         )
         reply = await self._caller.call(INTENTION_CHECK, asked)
-        return self._answer(request, reply)
+        return self._json(reply, request)
 
     async def exact(self, request: Request) -> Response:
         """The intention between two names."""
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
+        fields = self._read_fields(request)
         source, destination = _pair(request, self._defaults)
         asked = IntentionQueryRequest(
-            datacenter=datacenter_of(request, self._defaults),
             exact=IntentionQueryExact(
                 source_ns=NAMESPACE, source_name=source, destination_ns=NAMESPACE, destination_name=destination
             ),
@@ -136,14 +112,9 @@ class Intentions:
 
     async def single(self, request: Request) -> Response:
         """The intention with an ID."""
-        fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
-        identity = request.path[len(PREFIX) :]
-        if not identity:
-            raise HTTPError(404, NOT_FOUND)
-        asked = IntentionQueryRequest(
-            datacenter=datacenter_of(request, self._defaults), intention_id=identity, **fields
-        )
+        fields = self._read_fields(request)
+        identity = name_in_path(request, PREFIX, NOT_FOUND, 404)
+        asked = IntentionQueryRequest(intention_id=identity, **fields)
         # compat: 1.16 compares the whole text, so an error that another server has passed on stays a 500.
         return self._one(request, await self._get(asked, whole_text=self._defaults.presented.later_errors))
 
@@ -162,7 +133,7 @@ class Intentions:
         rows = reply.intentions or ()
         if len(rows) != 1:
             raise HTTPError(404, NOT_FOUND)
-        return self._answer(request, rows[0])
+        return self._json(rows[0], request)
 
     # --- writes ---------------------------------------------------------------------------------------------------
 
@@ -175,32 +146,32 @@ class Intentions:
         if not row.destination_name and self._defaults.presented.later_errors:
             raise PermissionDenied  # compat: nobody may write an intention without a destination
         identity = await self._apply(request, "create", _plain_names(row))
-        return self._answer(request, Ordered(ID=identity))
+        return self._json(Ordered(ID=identity), request)
 
     async def put(self, request: Request) -> Response:
         """Change the intention with an ID."""
         row = replace(self._decoded(request), id=request.path[len(PREFIX) :])
         await self._apply(request, "update", _plain_names(row))
-        return self._answer(request, Ordered(ID=row.id))
+        return self._json(Ordered(ID=row.id), request)
 
     async def put_exact(self, request: Request) -> Response:
         """Make or change the intention between two names; names in the body mean nothing."""
         source, destination = _pair(request, self._defaults)
         row = replace(self._decoded(request), source_name=source, destination_name=destination, precedence=0)
         await self._apply(request, "upsert", replace(row, source_ns=NAMESPACE, destination_ns=NAMESPACE))
-        return self._answer(request, True)
+        return self._json(True, request)
 
     async def delete(self, request: Request) -> Response:
         """Delete the intention with an ID."""
         await self._apply(request, "delete", Intention(id=request.path[len(PREFIX) :]))
-        return self._answer(request, True)
+        return self._json(True, request)
 
     async def delete_exact(self, request: Request) -> Response:
         """Delete the intention between two names; it need not exist."""
         source, destination = _pair(request, self._defaults)
         row = Intention(source_ns=NAMESPACE, source_name=source, destination_ns=NAMESPACE, destination_name=destination)
         await self._apply(request, "delete", row)
-        return self._answer(request, True)
+        return self._json(True, request)
 
     def _decoded(self, request: Request) -> Intention:
         try:
@@ -210,12 +181,7 @@ class Intentions:
 
     async def _apply(self, request: Request, op: str, row: Intention) -> str:
         refuse_namespaces(request)
-        asked = IntentionRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            op=op,
-            intention=row,
-            token=token_of(request, self._defaults),
-        )
+        asked = IntentionRequest(op=op, intention=row, **self._write_fields(request))
         return await self._caller.call(INTENTION_APPLY, asked)
 
 

@@ -6,7 +6,8 @@ import re
 from collections.abc import Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import RPCError, multi_error
+from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
@@ -15,7 +16,6 @@ from pyconsul_agent.structs.methods import INTERNAL_KEYRING_OPERATION
 from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringRequest
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 
 RELAY_FACTOR_MAX = 5
@@ -60,7 +60,7 @@ class Keyring:
         return Response()
 
     async def _operate(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
-        key = "" if operation == "list" else _key(request)
+        key = "" if operation == "list" else decoded(request, _Body, BAD_BODY).key
         asked = KeyringRequest(
             operation=operation,
             key=key,
@@ -76,13 +76,6 @@ class Keyring:
         if problems := _problems(answers):
             raise HTTPError(500, problems)
         return answers
-
-
-def _key(request: Request) -> str:
-    try:
-        return decode(_Body, parse(request.body)).key
-    except ValueError as error:
-        raise bad_request(f"Request decode failed: {error}") from None
 
 
 def _relay_factor(request: Request) -> int:
@@ -118,10 +111,7 @@ def _problems(answers: Sequence[KeyringResponse]) -> str:
             pool = "WAN" if each.wan else f"{each.datacenter} (LAN)"
             lines.append(f"{pool} error: {each.error}")
             lines += [f"{node}: {text}" for node, text in (each.messages or {}).items()]
-    if not lines:
-        return ""
-    head = "1 error occurred" if len(lines) == 1 else f"{len(lines)} errors occurred"
-    return f"{head}:\n" + "".join(f"\t* {line}\n" for line in lines) + "\n"
+    return multi_error(lines)
 
 
 def _shown(response: KeyringResponse) -> Ordered:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from urllib.parse import unquote_to_bytes
 
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.interfaces.http.handlers import parsed
 from pyconsul_agent.interfaces.http.key_pages import read_page
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
@@ -61,16 +62,15 @@ class KV:
         fields = read_fields(request, self._defaults)
         refuse_namespaces(request)
         key = _key(request, self._defaults)
-        datacenter = datacenter_of(request, self._defaults)
         query = request.query
         if query.pairs and ("limit" in query or "after" in query) and ("keys" in query or "recurse" in query):
-            return await self._page(request, KeyPageRequest(datacenter=datacenter, prefix=key, **fields))
+            return await self._page(request, KeyPageRequest(prefix=key, **fields))
         if "keys" in request.query:
-            return await self._keys(request, key, KeyListRequest(datacenter=datacenter, prefix=key, **fields))
+            return await self._keys(request, key, KeyListRequest(prefix=key, **fields))
         method = KVS_LIST if "recurse" in request.query else KVS_GET
         if method is KVS_GET and not key:
             raise HTTPError(400, "Missing key name")
-        asked = KeyRequest(datacenter=datacenter, key=key, **fields)
+        asked = KeyRequest(key=key, **fields)
         del fields  # thousands may wait here
         reply = await read(self._caller, method, asked, error_headers=False)
         headers = meta_headers(reply)
@@ -112,9 +112,9 @@ class KV:
         if query.pairs:
             _refuse_conflicts(request, "cas", "acquire", "release")
             if "flags" in query:
-                flags = parse_uint_parameter(query.get("flags"))
+                flags = parsed(parse_uint, query.get("flags"), 500)
             if "cas" in query:
-                operation, index = "cas", parse_uint_parameter(query.get("cas"))
+                operation, index = "cas", parsed(parse_uint, query.get("cas"), 500)
             if "acquire" in query:
                 operation, session = "lock", query.get("acquire")
             if "release" in query:
@@ -144,7 +144,7 @@ class KV:
         elif not key:
             raise HTTPError(400, "Missing key name")
         if "cas" in request.query:
-            operation, index = "delete-cas", parse_uint_parameter(request.query.get("cas"))
+            operation, index = "delete-cas", parsed(parse_uint, request.query.get("cas"), 500)
         return await self._apply(request, operation, DirEntry(key=key, modify_index=index))
 
     async def _apply(self, request: Request, operation: str, entry: DirEntry) -> Response:
@@ -187,11 +187,3 @@ def validate_key(key: bytes) -> None:
 def _refuse_conflicts(request: Request, *names: str) -> None:
     if sum(name in request.query for name in names) > 1:
         raise HTTPError(400, f"Conflicting flags: {request.query.encode()}")
-
-
-def parse_uint_parameter(text: str) -> int:
-    """An unsigned parameter. Raises HTTPError 500, as Consul does."""
-    try:
-        return parse_uint(text)
-    except ValueError as error:
-        raise HTTPError(500, str(error)) from None

@@ -5,17 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pyconsul_agent.agent.delegate import Delegate
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parsed
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_of,
     datacenter_read,
     effective_consistency,
     meta_headers,
     read_fields,
-    token_of,
 )
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import (
@@ -44,12 +43,12 @@ USAGE = "/v1/operator/usage"
 TOO_MANY_REQUESTS = 429
 
 
-class Operator:
+class Operator(ServerHandlers):
     """The handlers."""
 
     def __init__(self, caller: Delegate, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
+        super().__init__(caller, defaults)
+        self._delegate = caller
 
     def routes(self) -> list[Route]:
         autopilot = (("GET", self.autopilot), ("PUT", self.set_autopilot))
@@ -66,7 +65,7 @@ class Operator:
     async def raft(self, request: Request) -> Response:
         """The servers of the raft configuration."""
         reply = await self._caller.call(OPERATOR_RAFT_GET_CONFIGURATION, datacenter_read(request, self._defaults))
-        return json_response(reply, request, pretty=self._defaults.pretty)
+        return self._json(reply, request)
 
     async def remove_peer(self, request: Request) -> Response:
         """Remove a dead server from the raft configuration, by id or address."""
@@ -76,10 +75,7 @@ class Operator:
         if by_id and by_address:
             raise bad_request("Must specify only one of ?id or ?address")
         asked = RaftRemovePeerRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            id=request.query.get("id"),
-            address=request.query.get("address"),
-            token=token_of(request, self._defaults),
+            id=request.query.get("id"), address=request.query.get("address"), **self._write_fields(request)
         )
         method = OPERATOR_RAFT_REMOVE_PEER_BY_ID if by_id else OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS
         await self._caller.call(method, asked)
@@ -87,41 +83,29 @@ class Operator:
 
     async def transfer_leader(self, request: Request) -> Response:
         """Hand leadership to the server with `id`, or to any voter."""
-        asked = TransferLeaderRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            id=request.query.get("id"),
-            token=token_of(request, self._defaults),
-        )
-        await self._caller.transfer_leader(asked)
-        return json_response(Ordered(Success=True), request, pretty=self._defaults.pretty)
+        asked = TransferLeaderRequest(id=request.query.get("id"), **self._write_fields(request))
+        await self._delegate.transfer_leader(asked)
+        return self._json(Ordered(Success=True), request)
 
     async def usage(self, request: Request) -> Response:
         """Counts of nodes, services and instances; with `global` of every datacenter."""
-        asked = OperatorUsageRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            all_datacenters="global" in request.query,
-            **read_fields(request, self._defaults),
-        )
+        asked = OperatorUsageRequest(all_datacenters="global" in request.query, **read_fields(request, self._defaults))
         reply = replace(
             await read(self._caller, OPERATOR_USAGE, asked, error_headers=False),
             consistency_level=effective_consistency(asked),
         )
         shown = Rendered(render(reply), ResultsFilteredByACLs=False)
-        return json_response(shown, request, headers=meta_headers(reply, asked), pretty=self._defaults.pretty)
+        return self._json(shown, request, meta_headers(reply, asked))
 
     async def autopilot(self, request: Request) -> Response:
         """Autopilot's configuration."""
         reply = await self._caller.call(OPERATOR_AUTOPILOT_GET_CONFIGURATION, datacenter_read(request, self._defaults))
-        return json_response(autopilot_json(reply), request, pretty=self._defaults.pretty)
+        return self._json(autopilot_json(reply), request)
 
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration, with `cas` only if it is unchanged."""
-        index = 0
-        if "cas" in request.query:
-            try:
-                index = parse_uint(request.query.get("cas"))
-            except ValueError as error:
-                raise bad_request(f"Error parsing cas value: {error}") from None
+        conditional, failed = "cas" in request.query, "Bad request: Error parsing cas value: "
+        index = parsed(parse_uint, request.query.get("cas"), 400, failed) if conditional else 0
         try:
             config = decode(AutopilotConfig, parse(request.body))
             for name, value in (("MaxTrailingLogs", config.max_trailing_logs), ("MinQuorum", config.min_quorum)):
@@ -131,26 +115,22 @@ class Operator:
                     )
         except ValueError as error:
             raise bad_request(f"Error parsing autopilot config: {error}") from None
-        conditional = "cas" in request.query
         asked = AutopilotSetConfigRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            config=replace(config, create_index=0, modify_index=index),
-            cas=conditional,
-            token=token_of(request, self._defaults),
+            config=replace(config, create_index=0, modify_index=index), cas=conditional, **self._write_fields(request)
         )
         stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, asked)
-        return json_response(stored if conditional else True, request, pretty=self._defaults.pretty)
+        return self._json(stored if conditional else True, request)
 
     async def health(self, request: Request) -> Response:
         """The servers' health; 429 unless all are healthy."""
         reply = await self._caller.call(OPERATOR_SERVER_HEALTH, datacenter_read(request, self._defaults))
-        answer = json_response(health_json(reply), request, pretty=self._defaults.pretty)
+        answer = self._json(health_json(reply), request)
         return answer if reply.healthy else replace(answer, status=TOO_MANY_REQUESTS)
 
     async def state(self, request: Request) -> Response:
         """All that autopilot knows of the servers."""
         reply = await self._caller.call(OPERATOR_AUTOPILOT_STATE, datacenter_read(request, self._defaults))
-        return json_response(state_json(reply), request, pretty=self._defaults.pretty)
+        return self._json(state_json(reply), request)
 
 
 def health_json(reply: AutopilotHealthReply) -> Ordered:

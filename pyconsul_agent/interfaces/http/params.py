@@ -27,10 +27,16 @@ from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
 FILTERED = "X-Consul-Results-Filtered-By-Acls"
 
 
-class ReadFields(TypedDict):
-    """The QueryOptions part of a read request, ready to be passed on as keywords."""
+class WriteFields(TypedDict):
+    """Where a request goes and for whom, ready to be passed on as keywords."""
 
+    datacenter: str
     token: str
+
+
+class ReadFields(WriteFields):
+    """The same with the QueryOptions part of a read request."""
+
     min_query_index: int
     max_query_time: Duration
     allow_stale: bool
@@ -125,6 +131,7 @@ def refuse_namespaces(request: Request) -> None:
 def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False) -> ReadFields:
     """Parse the options of a read. `discovery` endpoints honor `discovery_max_stale`. Raises HTTPError."""
     fields = ReadFields(
+        datacenter=datacenter_of(request, defaults),
         token=token_of(request, defaults),
         min_query_index=0,
         max_query_time=Duration(0),
@@ -145,8 +152,7 @@ def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False
 
 def datacenter_read(request: Request, defaults: Defaults) -> DCSpecificRequest:
     """A read that names nothing but its datacenter."""
-    fields = read_fields(request, defaults)
-    return DCSpecificRequest(datacenter=datacenter_of(request, defaults), **fields)
+    return DCSpecificRequest(**read_fields(request, defaults))
 
 
 def _consistency(request: Request, defaults: Defaults, fields: ReadFields, discovery: bool) -> None:

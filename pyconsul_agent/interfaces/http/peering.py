@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.access import needs
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields
-from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
+from pyconsul_agent.interfaces.http.handlers import Handlers
+from pyconsul_agent.interfaces.http.params import meta_headers, read_fields
+from pyconsul_agent.interfaces.http.server.message import Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.requests import WAIT_DEFAULT, QueryMeta
 
 
-class Peering:
+class Peering(Handlers):
     """The handlers."""
-
-    def __init__(self, defaults: Defaults) -> None:
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         return [
@@ -28,4 +26,4 @@ class Peering:
         fields = read_fields(request, self._defaults)
         if fields["min_query_index"]:  # answered at once, a watcher would ask in a tight loop
             await sleep(seconds(fields["max_query_time"] or WAIT_DEFAULT))
-        return json_response([], request, headers=meta_headers(QueryMeta()), pretty=self._defaults.pretty)
+        return self._json([], request, meta_headers(QueryMeta()))

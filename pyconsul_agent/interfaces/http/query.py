@@ -6,21 +6,19 @@ import ipaddress
 from dataclasses import replace
 
 from pyconsul_agent.agent import cache
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import UnknownQuery
+from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decoded, parsed
 from pyconsul_agent.interfaces.http.later_members import later_instance, later_query
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_of,
     datacenter_read,
     effective_consistency,
     meta_headers,
     read_fields,
     source_of,
-    token_of,
 )
 from pyconsul_agent.interfaces.http.reads import ReplyT, RequestT, read, read_cached, translated
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.methods import (
     PREPARED_QUERY_APPLY,
@@ -39,7 +37,6 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
 )
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_int
 
 PREFIX = "/v1/query/"
@@ -47,13 +44,8 @@ EXECUTE = "/execute"
 EXPLAIN = "/explain"
 
 
-class PreparedQueries:
+class PreparedQueries(CachingHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults, agent_cache: cache.Cache) -> None:
-        self._caller = caller
-        self._defaults = defaults
-        self._cache = agent_cache
 
     def routes(self) -> list[Route]:
         one = (("GET", self.get), ("PUT", self.update), ("DELETE", self.delete))
@@ -75,8 +67,8 @@ class PreparedQueries:
 
     async def create(self, request: Request) -> Response:
         """Store a query; the answer is its id."""
-        reply = await self._apply(request, "create", _body(request))
-        return json_response(Ordered(ID=reply), request, pretty=self._defaults.pretty)
+        reply = await self._apply(request, "create", decoded(request, PreparedQuery))
+        return self._json(Ordered(ID=reply), request)
 
     async def specific(self, request: Request) -> Response:
         """Everything below the prefix: which methods a path takes depends on how it ends."""
@@ -88,7 +80,7 @@ class PreparedQueries:
         }[action]
         if request.method == "OPTIONS":
             headers = {"Allow": ",".join(["OPTIONS", *handlers])}
-            return json_response({}, request, headers=headers, pretty=self._defaults.pretty)
+            return self._json({}, request, headers)
         if request.method not in handlers:
             # compat: unlike elsewhere, OPTIONS is not among what this Allow names
             text, headers = f"method {request.method} not allowed", {"Allow": ",".join(handlers)}
@@ -98,15 +90,13 @@ class PreparedQueries:
     async def get(self, request: Request) -> Response:
         """A list of the one query; with `/execute` its instances, with `/explain` the query that a template gives."""
         fields = read_fields(request, self._defaults)
-        asked = PreparedQuerySpecificRequest(
-            datacenter=datacenter_of(request, self._defaults), query_id=_identity(request), **fields
-        )
+        asked = PreparedQuerySpecificRequest(query_id=_identity(request), **fields)
         reply = await self._found(PREPARED_QUERY_GET, asked)
         return self._shown(request, [self._query(each) for each in reply.queries or ()], reply, asked)
 
     async def update(self, request: Request) -> Response:
         """Replace a query."""
-        await self._apply(request, "update", replace(_body(request), id=_identity(request)))
+        await self._apply(request, "update", replace(decoded(request, PreparedQuery), id=_identity(request)))
         return Response()
 
     async def delete(self, request: Request) -> Response:
@@ -118,10 +108,7 @@ class PreparedQueries:
         """The instances that a query finds."""
         asked = self._execution(request, EXECUTE)
         if connect := request.query.get("connect"):
-            try:
-                asked = replace(asked, connect=parse_bool(connect))
-            except ValueError as error:
-                raise HTTPError(500, f"Error parsing 'connect' value: {error}") from None
+            asked = replace(asked, connect=parsed(parse_bool, connect, 500, "Error parsing 'connect' value: "))
         try:
             reply, headers = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, asked)
         except HTTPError as error:
@@ -151,14 +138,9 @@ class PreparedQueries:
     def _execution(self, request: Request, end: str) -> PreparedQueryExecuteRequest:
         fields = read_fields(request, self._defaults)
         text = request.query.get("limit")
-        try:
-            limit = parse_int(text) if text else 0
-        except ValueError as error:
-            raise HTTPError(500, f"Bad limit: {error}") from None
-        defaults = self._defaults
-        datacenter = datacenter_of(request, defaults)
+        limit = parsed(parse_int, text, 500, "Bad limit: ") if text else 0
+        defaults, datacenter = self._defaults, fields["datacenter"]
         return PreparedQueryExecuteRequest(
-            datacenter=datacenter,
             query_id_or_name=_identity(request).removesuffix(end),
             limit=limit,
             source=replace(source_of(request, defaults), datacenter=datacenter, ip=client_address(request)),
@@ -181,16 +163,11 @@ class PreparedQueries:
         return later_query(query) if self._defaults.presented.later_members else query
 
     async def _apply(self, request: Request, operation: str, query: PreparedQuery) -> str:
-        asked = PreparedQueryRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            op=operation,
-            query=query,
-            token=token_of(request, self._defaults),
-        )
+        asked = PreparedQueryRequest(op=operation, query=query, **self._write_fields(request))
         return await self._caller.call(PREPARED_QUERY_APPLY, asked)
 
     def _shown(self, request: Request, value: object, reply: QueryMeta, asked: QueryOptions) -> Response:
-        return json_response(value, request, headers=meta_headers(reply, asked), pretty=self._defaults.pretty)
+        return self._json(value, request, meta_headers(reply, asked))
 
 
 def client_address(request: Request) -> str:
@@ -206,13 +183,6 @@ def client_address(request: Request) -> str:
 
 def _identity(request: Request) -> str:
     return request.path.removeprefix(PREFIX)
-
-
-def _body(request: Request) -> PreparedQuery:
-    try:
-        return decode(PreparedQuery, parse(request.body))
-    except ValueError as error:
-        raise HTTPError(400, f"Request decode failed: {error}") from None
 
 
 def _meta(reply: QueryMeta, asked: QueryOptions, defaults: Defaults) -> dict[str, object]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import (
@@ -34,12 +34,8 @@ UUID = patterns.pattern(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 NO_SESSION = "00000000-0000-0000-0000-000000000000"
 
 
-class Sessions:
+class Sessions(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         return [
@@ -65,58 +61,46 @@ class Sessions:
             except ValueError as error:
                 raise HTTPError(400, f"Request decode failed: {error}") from None
         reply = await self._apply(request, "create", session)
-        return json_response(Ordered(ID=reply), request, pretty=self._defaults.pretty)
+        return self._json(Ordered(ID=reply), request)
 
     async def destroy(self, request: Request) -> Response:
         """End a session; true even if there is none."""
-        identity = _rest(request, "/v1/session/destroy/")
-        if not identity:
-            raise HTTPError(400, "Missing session")
+        identity = name_in_path(request, "/v1/session/destroy/", "Missing session")
         await self._apply(request, "destroy", Session(id=self._looked_up(identity)))
-        return json_response(True, request, pretty=self._defaults.pretty)
+        return self._json(True, request)
 
     async def renew(self, request: Request) -> Response:
         """Restart the TTL."""
-        identity = _rest(request, "/v1/session/renew/")
-        if not identity:
-            raise HTTPError(400, "Missing session")
+        identity = name_in_path(request, "/v1/session/renew/", "Missing session")
         reply = await self._caller.call(
             SESSION_RENEW,
             SessionSpecificRequest(
-                datacenter=datacenter_of(request, self._defaults),
-                session_id=self._looked_up(identity),
-                session=self._looked_up(identity),
-                token=token_of(request, self._defaults),
+                session_id=self._looked_up(identity), session=self._looked_up(identity), **self._write_fields(request)
             ),
         )
         if not reply.sessions:
             raise HTTPError(404, f"Session id '{identity}' not found")
-        return json_response(reply.sessions, request, pretty=self._defaults.pretty)
+        return self._json(reply.sessions, request)
 
     async def info(self, request: Request) -> Response:
         """A list of the one session, empty if there is none."""
-        identity = _rest(request, "/v1/session/info/")
         fields = read_fields(request, self._defaults)
-        if not identity:
-            raise HTTPError(400, "Missing session")
-        datacenter = datacenter_of(request, self._defaults)
+        identity = name_in_path(request, "/v1/session/info/", "Missing session")
         identity = self._looked_up(identity)
-        asked = SessionSpecificRequest(datacenter=datacenter, session_id=identity, session=identity, **fields)
+        asked = SessionSpecificRequest(session_id=identity, session=identity, **fields)
         return self._listed(request, await read(self._caller, SESSION_GET, asked))
 
     async def list(self, request: Request) -> Response:
         """Every session of the datacenter."""
         fields = read_fields(request, self._defaults)
-        asked = SessionSpecificRequest(datacenter=datacenter_of(request, self._defaults), **fields)
+        asked = SessionSpecificRequest(**fields)
         return self._listed(request, await read(self._caller, SESSION_LIST, asked))
 
     async def node(self, request: Request) -> Response:
         """The sessions of a node."""
-        node = _rest(request, "/v1/session/node/")
         fields = read_fields(request, self._defaults)
-        if not node:
-            raise HTTPError(400, "Missing node name")
-        asked = NodeSpecificRequest(datacenter=datacenter_of(request, self._defaults), node=node, **fields)
+        node = name_in_path(request, "/v1/session/node/", "Missing node name")
+        asked = NodeSpecificRequest(node=node, **fields)
         return self._listed(request, await read(self._caller, SESSION_NODE_SESSIONS, asked))
 
     def _looked_up(self, identity: str) -> str:
@@ -125,22 +109,13 @@ class Sessions:
 
     def _listed(self, request: Request, reply: Any) -> Response:
         headers = meta_headers(reply)
-        return json_response(reply.sessions or (), request, headers=headers, pretty=self._defaults.pretty)
+        return self._json(reply.sessions or (), request, headers)
 
     async def _apply(self, request: Request, operation: str, session: Session) -> str:
         return await self._caller.call(
             SESSION_APPLY,
-            SessionRequest(
-                datacenter=datacenter_of(request, self._defaults),
-                op=operation,
-                session=session,
-                token=token_of(request, self._defaults),
-            ),
+            SessionRequest(op=operation, session=session, **self._write_fields(request)),
         )
-
-
-def _rest(request: Request, prefix: str) -> str:
-    return request.path[len(prefix) :]
 
 
 def _decode(value: Any, default: Session) -> Session:

@@ -96,7 +96,7 @@ class Transactions:
             shown = Ordered(Results=await self._results(reply), Errors=self._errors(reply.errors))
             return self._answer(request, shown, {})
         fields = read_fields(request, self._defaults)
-        read = await self._caller.call(TXN_READ, TxnReadRequest(datacenter=datacenter, ops=ops, **fields))
+        read = await self._caller.call(TXN_READ, TxnReadRequest(ops=ops, **fields))
         if self._defaults.presented.later_errors and read.errors and read.errors[0].what.startswith(UNREAD):
             read = replace(read, index=0, known_leader=False)
         shown = Ordered(

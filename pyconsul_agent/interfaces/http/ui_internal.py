@@ -4,17 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from pyconsul_agent.acl.access import ANYONE, VALID
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.later_members import later_node_info
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, read_fields, refuse_namespaces
+from pyconsul_agent.interfaces.http.params import (
+    Defaults,
+    ReadFields,
+    datacenter_of,
+    meta_headers,
+    read_fields,
+    refuse_namespaces,
+)
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.health import CheckServiceNode, NodeInfo, ServiceInfo
@@ -44,16 +52,16 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
-class InternalUI:
+class InternalUI(ServerHandlers):
     """The handlers."""
 
     def __init__(
         self, delegate: Delegate, defaults: Defaults, *, ui_enabled: bool = True, domains: Sequence[str] = ()
     ) -> None:
         """`domains` are those of DNS, under which ingress gateways serve."""
+        super().__init__(delegate, defaults)
         self._ui_enabled = ui_enabled
         self._delegate = delegate
-        self._defaults = defaults
         self._later = defaults.presented.later_members
         self._domains = domains
 
@@ -76,51 +84,38 @@ class InternalUI:
 
     async def nodes(self, request: Request) -> Response:
         """Every node with its services and checks."""
-        reply = await self._ask(
-            request,
-            methods.INTERNAL_NODE_DUMP,
-            DCSpecificRequest(**self._fields(request), datacenter=datacenter_of(request, self._defaults)),
-        )
-        return self._json([self._node(row) for row in reply.dump or ()], request, reply)
+        reply = await self._ask(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**self._fields(request)))
+        return self._answer([self._node(row) for row in reply.dump or ()], request, reply)
 
     async def node(self, request: Request) -> Response:
         """One node with its services and checks; 404 when there is none."""
-        name = request.path.removeprefix(PREFIX + "node/")
         fields = self._fields(request)
-        if not name:
-            raise HTTPError(400, "Missing node name")
-        reply = await self._ask(
-            request,
-            methods.INTERNAL_NODE_INFO,
-            NodeSpecificRequest(**fields, datacenter=datacenter_of(request, self._defaults), node=name),
-        )
+        name = name_in_path(request, PREFIX + "node/", "Missing node name")
+        reply = await self._ask(methods.INTERNAL_NODE_INFO, NodeSpecificRequest(**fields, node=name))
         if not reply.dump:
             return Response(404)
-        return self._json(self._node(reply.dump[0]), request, reply)
+        return self._answer(self._node(reply.dump[0]), request, reply)
 
     async def services(self, request: Request) -> Response:
         """Every service, its instances and checks counted."""
         fields = self._fields(request)
-        reply = await self._ask(
-            request,
-            methods.INTERNAL_SERVICE_DUMP,
-            ServiceDumpRequest(**fields, datacenter=datacenter_of(request, self._defaults)),
-        )
+        reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         datacenter = datacenter_of(request, self._defaults)
-        return self._json(await paced(summaries(reply.nodes or (), datacenter, later=self._later)), request, reply)
+        return self._answer(await paced(summaries(reply.nodes or (), datacenter, later=self._later)), request, reply)
 
     async def health_summary(self, request: Request) -> Response:
         """Every service with its failing instances, the failing checks of nodes, and whether the token sees all."""
         from pyconsul_agent.interfaces.http.ui_health import check_json, service_health
 
-        fields = {**self._fields(request), "datacenter": datacenter_of(request, self._defaults), "filter": ""}
-        reply = await self._ask(request, methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
+        fields = self._fields(request)
+        fields["filter"] = ""
+        reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         # Nodes without services are not in the dump, but its index covers their checks.
-        fields.update(min_query_index=0, filter='ServiceID == ""')
+        fields.update({"min_query_index": 0, "filter": 'ServiceID == ""'})
         node_checks: list[Ordered] = []
         for state in ("critical", "warning"):
             asked = ChecksInStateRequest(**fields, state=state)
-            found = await self._ask(request, methods.HEALTH_CHECKS_IN_STATE, asked)
+            found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
             node_checks += await paced(mapped(found.health_checks or (), check_json))
         shown = await paced(service_health(reply.nodes or ()))
         shown.update(
@@ -128,22 +123,20 @@ class InternalUI:
             SeesAllServices=request.rights.service_read_all(),
             SeesAllNodes=request.rights.node_read_all(),
         )
-        return self._json(shown, request, reply)
+        return self._answer(shown, request, reply)
 
     async def leader_history(self, request: Request) -> Response:
         """The leader's last hour: commit time, leader and loop lag for each 10 s."""
-        asked = DCSpecificRequest(**self._fields(request), datacenter=datacenter_of(request, self._defaults))
+        asked = DCSpecificRequest(**self._fields(request))
         reply = await self._delegate.call(methods.INTERNAL_METRICS_HISTORY, asked)
-        return json_response(reply, request, pretty=self._defaults.pretty)
+        return self._json(reply, request)
 
     async def gateway_services(self, request: Request) -> Response:
         """Every service behind a gateway, its instances and checks counted."""
-        name = request.path.removeprefix(PREFIX + "gateway-services-nodes/")
         fields = self._fields(request)
-        if not name:
-            raise HTTPError(400, "Missing gateway name")
-        asked = ServiceSpecificRequest(**fields, datacenter=datacenter_of(request, self._defaults), service_name=name)
-        reply = await self._ask(request, methods.INTERNAL_GATEWAY_SERVICE_DUMP, asked)
+        name = name_in_path(request, PREFIX + "gateway-services-nodes/", "Missing gateway name")
+        asked = ServiceSpecificRequest(**fields, service_name=name)
+        reply = await self._ask(methods.INTERNAL_GATEWAY_SERVICE_DUMP, asked)
         rows = [
             CheckServiceNode(node=row.node, service=row.service, checks=row.checks)
             for row in reply.dump or ()
@@ -162,33 +155,29 @@ class InternalUI:
                 each["Nodes"] = sorted(nodes.get(each["Name"], ()))
             if known := addresses.get(each["Name"]):
                 each["GatewayConfig"] = Ordered(Addresses=list(known))
-        return self._json(found, request, reply)
+        return self._answer(found, request, reply)
 
     async def gateway_intentions(self, request: Request) -> Response:
         """The intentions whose destination is a service behind a gateway."""
-        name = request.path.removeprefix(PREFIX + "gateway-intentions/")
         fields = self._fields(request)
-        if not name:
-            raise HTTPError(400, "Missing gateway name")
+        name = name_in_path(request, PREFIX + "gateway-intentions/", "Missing gateway name")
         match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name=name),))
-        asked = IntentionQueryRequest(**fields, datacenter=datacenter_of(request, self._defaults), match=match)
-        reply = await self._ask(request, methods.INTERNAL_GATEWAY_INTENTIONS, asked)
-        return self._json(list(reply.intentions or ()), request, reply)
+        asked = IntentionQueryRequest(**fields, match=match)
+        reply = await self._ask(methods.INTERNAL_GATEWAY_INTENTIONS, asked)
+        return self._answer(list(reply.intentions or ()), request, reply)
 
     async def service_topology(self, request: Request) -> Response:
         """What a service of the mesh talks to."""
-        name = request.path.removeprefix(PREFIX + "service-topology/")
         fields = self._fields(request)
-        if not name:
-            raise HTTPError(400, "Missing service name")
+        name = name_in_path(request, PREFIX + "service-topology/", "Missing service name")
         if "kind" not in request.query:
             raise HTTPError(400, "Missing service kind")
         kind = request.query.get("kind")
         if kind not in ("", "ingress-gateway"):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
         datacenter = datacenter_of(request, self._defaults)
-        asked = ServiceSpecificRequest(**fields, datacenter=datacenter, service_name=name, service_kind=kind)
-        reply = await self._ask(request, methods.INTERNAL_SERVICE_TOPOLOGY, asked)
+        asked = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
+        reply = await self._ask(methods.INTERNAL_SERVICE_TOPOLOGY, asked)
         found = reply.service_topology or ServiceTopology()
         shown = Ordered(
             Protocol=found.metrics_protocol,
@@ -201,13 +190,13 @@ class InternalUI:
             ),
             FilteredByACLs=reply.filtered_by_acls,
         )
-        return self._json(shown, request, reply)
+        return self._answer(shown, request, reply)
 
     async def catalog_overview(self, request: Request) -> Response:
         """How many nodes, instances and checks have each status."""
-        asked = DCSpecificRequest(**self._fields(request), datacenter=datacenter_of(request, self._defaults))
+        asked = DCSpecificRequest(**self._fields(request))
         reply = await self._delegate.call(methods.INTERNAL_CATALOG_OVERVIEW, asked)
-        return json_response(reply, request, pretty=self._defaults.pretty)
+        return self._json(reply, request)
 
     async def metrics_proxy(self, request: Request) -> Response:
         """Consul can pass requests on to a metrics server; this agent does not."""
@@ -216,11 +205,11 @@ class InternalUI:
     def _node(self, row: NodeInfo) -> object:
         return later_node_info(node_json(row)) if self._later else node_json(row)
 
-    def _fields(self, request: Request) -> Any:
+    def _fields(self, request: Request) -> ReadFields:
         refuse_namespaces(request)
         return read_fields(request, self._defaults)
 
-    async def _ask(self, request: Request, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
+    async def _ask(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
         """The reply; without a leader a stale one, unless it must be consistent.
 
         Errors carry the headers of an empty reply.
@@ -251,8 +240,8 @@ class InternalUI:
             text = f"{NoLeader()}: {reason}" if reason else str(NoLeader())
             raise HTTPError(500, text, headers=meta_headers(QueryMeta())) from None
 
-    def _json(self, value: object, request: Request, reply: QueryMeta) -> Response:
-        return json_response(value, request, headers=meta_headers(reply), pretty=self._defaults.pretty)
+    def _answer(self, value: object, request: Request, reply: QueryMeta) -> Response:
+        return self._json(value, request, meta_headers(reply))
 
 
 def node_json(row: NodeInfo) -> NodeInfo:

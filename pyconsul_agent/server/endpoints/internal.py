@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import RPCError, multi_error
 from pyconsul_agent.server.acl.view import on_frozen_view, on_view
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.shared import filtered
@@ -59,8 +59,7 @@ class Internal:
         try:
             self._user_event(EVENT_PREFIX + request.name, request.payload or b"")
         except ValueError as error:
-            words = f'error broadcasting event to segment "": {error}'
-            raise RPCError(f"1 error occurred:\n\t* {words}\n\n") from error
+            raise RPCError(multi_error([f'error broadcasting event to segment "": {error}'])) from error
         return self._blocking.finish(EventFireResponse())
 
     async def node_info(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> IndexedNodeDump:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pyconsul_agent.acl.own_tokens import NAMES
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.interfaces.http.agent_rights import on_node
+from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.acl_requests import AgentToken
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import quote
 
 PREFIX = "/v1/agent/token/"
@@ -28,10 +28,7 @@ class AgentTokens:
     async def put(self, request: Request) -> Response:
         """Use another token from now on; an empty one is none."""
         name = request.path.removeprefix(PREFIX)
-        try:
-            given = decode(AgentToken, parse(request.body))
-        except ValueError as error:
-            raise HTTPError(400, f"Request decode failed: {error}") from None
+        given = decoded(request, AgentToken)
         if name not in NAMES:
             raise HTTPError(404, f"Token {quote(name)} is unknown")
         try:

@@ -14,9 +14,10 @@ from pyconsul_agent.acl.review import review
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs import acl_methods as methods
@@ -100,13 +101,12 @@ def deleting(what: str) -> Iterator[None]:
         raise
 
 
-class Rows:
+class Rows(ServerHandlers):
     """The handlers of one kind."""
 
     def __init__(self, kind: Collection, caller: Caller, defaults: Defaults) -> None:
+        super().__init__(caller, defaults)
         self._kind = kind
-        self._caller = caller
-        self._defaults = defaults
         self._one = f"/v1/acl/{kind.one}/"
 
     def routes(self) -> list[Route]:
@@ -187,7 +187,7 @@ class Rows:
 
     def _asked(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
         fields = read_fields(request, self._defaults)
-        return method.request(datacenter=datacenter_of(request, self._defaults), **fields, **more)
+        return method.request(**fields, **more)
 
     async def _call(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
         """Servers pass on what belongs to the primary datacenter."""
@@ -195,6 +195,3 @@ class Rows:
         return await self._caller.call(
             method, method.request(datacenter=self._defaults.datacenter, token=secret, **more)
         )
-
-    def _json(self, shown: object, request: Request, headers: dict[str, str] | None = None) -> Response:
-        return json_response(shown, request, headers=headers, pretty=self._defaults.pretty)

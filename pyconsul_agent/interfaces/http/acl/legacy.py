@@ -4,28 +4,23 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.interfaces.http.acl.collections import WRITE
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded, name_in_path
+from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.structs.acl_requests import ACLRequest, ACLSpecificRequest, IndexedACLs
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 DESTROY, INFO, CLONE = "/v1/acl/destroy/", "/v1/acl/info/", "/v1/acl/clone/"
 
 
-class LegacyTokens:
+class LegacyTokens(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         return [
@@ -50,7 +45,7 @@ class LegacyTokens:
 
     async def clone(self, request: Request) -> Response:
         """Make another token with the same rules."""
-        reply = await self._read(request, _secret(request, CLONE))
+        reply = await self._read(request, name_in_path(request, CLONE, "Missing ACL"))
         if not reply.acls:
             raise HTTPError(404, "Target ACL not found")
         response = await self._set(request, replace(reply.acls[0], id="", create_index=0, modify_index=0))
@@ -59,26 +54,22 @@ class LegacyTokens:
 
     async def destroy(self, request: Request) -> Response:
         """Remove a token."""
-        await self._apply(request, "delete", ACL(id=_secret(request, DESTROY)))
+        await self._apply(request, "delete", ACL(id=name_in_path(request, DESTROY, "Missing ACL")))
         return self._json(True, request)
 
     async def info(self, request: Request) -> Response:
         """One token, in a list."""
-        reply = await self._read(request, _secret(request, INFO))
+        reply = await self._read(request, name_in_path(request, INFO, "Missing ACL"))
         return self._json(reply.acls or (), request, meta_headers(reply))
 
     async def all(self, request: Request) -> Response:
         """Every token that has the old form."""
-        asked = DCSpecificRequest(
-            datacenter=datacenter_of(request, self._defaults), **read_fields(request, self._defaults)
-        )
+        asked = DCSpecificRequest(**read_fields(request, self._defaults))
         reply = await read(self._caller, methods.LIST, asked)
         return self._json(reply.acls or (), request, meta_headers(reply))
 
     async def _read(self, request: Request, secret: str) -> IndexedACLs:
-        asked = ACLSpecificRequest(
-            datacenter=datacenter_of(request, self._defaults), acl=secret, **read_fields(request, self._defaults)
-        )
+        asked = ACLSpecificRequest(acl=secret, **read_fields(request, self._defaults))
         return await read(self._caller, methods.GET, asked)
 
     async def _set(self, request: Request, token: ACL) -> Response:
@@ -90,21 +81,8 @@ class LegacyTokens:
         )
         return await self._caller.call(methods.APPLY, asked)
 
-    def _json(self, shown: object, request: Request, headers: dict[str, str] | None = None) -> Response:
-        return json_response(shown, request, headers=headers, pretty=self._defaults.pretty)
-
 
 def _token(request: Request) -> ACL:
     """The token of a body; a client's, unless that says otherwise."""
-    try:
-        given = decode(ACL, parse(request.body)) if request.body else ACL()
-    except ValueError as error:
-        raise HTTPError(400, f"Request decode failed: {error}") from None
+    given = decoded(request, ACL) if request.body else ACL()
     return given if given.type else replace(given, type="client")
-
-
-def _secret(request: Request, prefix: str) -> str:
-    secret = request.path.removeprefix(prefix)
-    if not secret:
-        raise HTTPError(400, "Missing ACL")
-    return secret

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import TokenNotFound
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
+from pyconsul_agent.interfaces.http.params import datacenter_of, token_of
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl_requests import ACLLoginParams, ACLLoginRequest, ACLLogoutRequest
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 
-class Logins:
+class Logins(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         return [
@@ -27,14 +22,11 @@ class Logins:
 
     async def login(self, request: Request) -> Response:
         """Exchange a credential of somebody else for a token."""
-        try:
-            given = decode(ACLLoginParams, parse(request.body))
-        except ValueError as error:
-            raise bad_request(f"Failed to decode request body: {error}") from None
+        given = decoded(request, ACLLoginParams, "Bad request: Failed to decode request body")
         # No secret goes along: whoever logs in has none, or it counts for nothing.
         asked = ACLLoginRequest(datacenter=datacenter_of(request, self._defaults), auth=given)
         token = await self._caller.call(methods.LOGIN, asked)
-        return json_response(token, request, pretty=self._defaults.pretty)
+        return self._json(token, request)
 
     async def logout(self, request: Request) -> Response:
         """Give the token of a login back."""
@@ -45,4 +37,4 @@ class Logins:
             raise TokenNotFound
         asked = ACLLogoutRequest(datacenter=datacenter_of(request, self._defaults), token=secret)
         await self._caller.call(methods.LOGOUT, asked)
-        return json_response(True, request, pretty=self._defaults.pretty)
+        return self._json(True, request)

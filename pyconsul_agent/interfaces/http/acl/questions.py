@@ -6,19 +6,12 @@ from dataclasses import replace
 
 from pyconsul_agent.acl.access import VALID, answer, needs
 from pyconsul_agent.acl.translate import translate
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.collections import READ
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import datacenter_of, meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import (
-    TEXT,
-    HTTPError,
-    Request,
-    Response,
-    bad_request,
-    json_response,
-)
+from pyconsul_agent.interfaces.http.server.message import TEXT, HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl_requests import (
@@ -37,12 +30,8 @@ QUESTIONS_MAX = 64
 """Decisions that one request may ask for."""
 
 
-class Questions:
+class Questions(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         decisions = VALID.judged("nothing: the caller's own permissions are the answer")
@@ -60,15 +49,8 @@ class Questions:
 
     async def translate_token(self, request: Request) -> Response:
         """The rules of a token of before 1.4 in today's words."""
-        accessor = request.path.removeprefix(f"{TRANSLATE}/")
-        if not accessor:
-            raise bad_request("Missing token ID")
-        asked = ACLTokenGetRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            token_id=accessor,
-            token_id_type=BY_ACCESSOR,
-            **read_fields(request, self._defaults),
-        )
+        accessor = name_in_path(request, f"{TRANSLATE}/", "Bad request: Missing token ID")
+        asked = ACLTokenGetRequest(token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults))
         reply = await read(self._caller, methods.TOKEN_READ, asked)
         headers = meta_headers(reply)
         if reply.token is None:
@@ -96,7 +78,7 @@ class Questions:
             replies = await self._caller.call(methods.AUTHORIZE, there)
         else:
             replies = [self._answer(request, each) for each in asked]
-        return json_response(replies, request, pretty=self._defaults.pretty)
+        return self._json(replies, request)
 
     def _answer(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
         try:
@@ -114,7 +96,7 @@ class Questions:
         shown = Ordered(render(replace(status, last_error_message="")))
         if self._defaults.presented.later_members:
             shown["LastErrorMessage"] = status.last_error_message
-        return json_response(shown, request, pretty=self._defaults.pretty)
+        return self._json(shown, request)
 
 
 def _translated(text: str) -> bytes:

@@ -10,8 +10,8 @@ from pyconsul_agent.acl.identities import checked_template
 from pyconsul_agent.acl.templates import TEMPLATES, Template
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
-from pyconsul_agent.interfaces.http.params import Defaults
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.interfaces.http.handlers import Handlers
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.acl import ACLPolicy, ACLTemplatedPolicyVariables
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -20,11 +20,8 @@ BY_NAME = "/v1/acl/templated-policy/name/"
 PREVIEW = "/v1/acl/templated-policy/preview/"
 
 
-class TemplatedPolicies:
+class TemplatedPolicies(Handlers):
     """The handlers."""
-
-    def __init__(self, defaults: Defaults) -> None:
-        self._pretty = defaults.pretty
 
     def routes(self) -> list[Route]:
         access = needs("acl:read")
@@ -36,11 +33,11 @@ class TemplatedPolicies:
 
     async def all(self, request: Request) -> Response:
         """Every template by name."""
-        return json_response({name: _shown(each) for name, each in TEMPLATES.items()}, request, pretty=self._pretty)
+        return self._json({name: _shown(each) for name, each in TEMPLATES.items()}, request)
 
     async def get(self, request: Request) -> Response:
         """One template."""
-        return json_response(_shown(_named(request, BY_NAME)), request, pretty=self._pretty)
+        return self._json(_shown(_named(request, BY_NAME)), request)
 
     async def preview(self, request: Request) -> Response:
         """The policy that a template gives for the variables in the body."""
@@ -59,7 +56,7 @@ class TemplatedPolicies:
             rules=rules,
             hash=digest,
         )
-        return json_response(policy, request, pretty=self._pretty)
+        return self._json(policy, request)
 
 
 def _named(request: Request, prefix: str) -> Template:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import BootstrapOver, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
 from pyconsul_agent.interfaces.http.acl.collections import BOTH, READ, WRITE, deleting
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
@@ -34,12 +34,8 @@ CLONE = "/clone"
 FILTERS = ("policy", "role", "authmethod", "servicename")
 
 
-class Tokens:
+class Tokens(ServerHandlers):
     """The handlers."""
-
-    def __init__(self, caller: Caller, defaults: Defaults) -> None:
-        self._caller = caller
-        self._defaults = defaults
 
     def routes(self) -> list[Route]:
         return [
@@ -70,7 +66,6 @@ class Tokens:
             text = "can only filter by one of policy, role, serviceName, or methodName at a time"
             raise HTTPError(500, text, headers=meta_headers(QueryMeta()))
         asked = ACLTokenListRequest(
-            datacenter=datacenter_of(request, self._defaults),
             include_local=True,
             include_global=True,
             policy=query.get("policy"),
@@ -93,7 +88,6 @@ class Tokens:
 
     async def _read(self, request: Request, key: str, kind: str) -> Response:
         asked = ACLTokenGetRequest(
-            datacenter=datacenter_of(request, self._defaults),
             token_id=key,
             token_id_type=kind,
             expanded=kind == BY_ACCESSOR and "expanded" in request.query and request.query.get("expanded") != "false",
@@ -147,9 +141,6 @@ class Tokens:
         written = await self._caller.call(method, asked)
         return self._json(written, request)
 
-    def _json(self, shown: object, request: Request, headers: dict[str, str] | None = None) -> Response:
-        return json_response(shown, request, headers=headers, pretty=self._defaults.pretty)
-
 
 def _expanded(reply: ACLTokenResponse) -> Ordered:
     if not reply.resolved_by_agent:
@@ -173,7 +164,4 @@ def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
 
 
 def _accessor(request: Request) -> str:
-    accessor = request.path.removeprefix(ONE)
-    if not accessor:
-        raise bad_request("Missing token ID")
-    return accessor
+    return name_in_path(request, ONE, "Bad request: Missing token ID")

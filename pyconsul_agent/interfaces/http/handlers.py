@@ -1,0 +1,85 @@
+"""Base classes of route families, and the steps that their handlers share: path, body, parameters, JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.interfaces.http.params import (
+    Defaults,
+    ReadFields,
+    WriteFields,
+    datacenter_of,
+    read_fields,
+    refuse_namespaces,
+    token_of,
+)
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+
+T = TypeVar("T")
+
+UNDECODED = "Request decode failed"
+BAD_BODY = f"Bad request: {UNDECODED}"
+
+
+class Handlers:
+    """A family of routes that the agent answers itself."""
+
+    def __init__(self, defaults: Defaults) -> None:
+        self._defaults = defaults
+
+    def _json(
+        self, value: object, request: Request, headers: dict[str, str] | None = None, *, status: int = 200
+    ) -> Response:
+        return json_response(value, request, status=status, headers=headers, pretty=self._defaults.pretty)
+
+
+class ServerHandlers(Handlers):
+    """A family of routes that call servers."""
+
+    def __init__(self, caller: Caller, defaults: Defaults) -> None:
+        super().__init__(defaults)
+        self._caller = caller
+
+    def _read_fields(self, request: Request, *, discovery: bool = False) -> ReadFields:
+        """`read_fields` of a route that also refuses namespaces. Raises HTTPError."""
+        fields = read_fields(request, self._defaults, discovery=discovery)
+        refuse_namespaces(request)
+        return fields
+
+    def _write_fields(self, request: Request) -> WriteFields:
+        return {"datacenter": datacenter_of(request, self._defaults), "token": token_of(request, self._defaults)}
+
+
+class CachingHandlers(ServerHandlers):
+    """A family of routes that can also answer from the agent's cache."""
+
+    def __init__(self, caller: Caller, defaults: Defaults, cache: Cache) -> None:
+        super().__init__(caller, defaults)
+        self._cache = cache
+
+
+def name_in_path(request: Request, prefix: str, missing: str, status: int = 400) -> str:
+    """The path behind `prefix`. Raises HTTPError with the text `missing` if that is empty."""
+    if name := request.path.removeprefix(prefix):
+        return name
+    raise HTTPError(status, missing)
+
+
+def decoded(request: Request, form: type[T], failed: str = UNDECODED) -> T:
+    """The JSON body as a struct. Raises HTTPError 400, with `failed` before the reason."""
+    try:
+        return decode(form, parse(request.body))
+    except ValueError as error:
+        raise HTTPError(400, f"{failed}: {error}") from None
+
+
+def parsed(read: Callable[[str], T], text: str, status: int, failed: str = "") -> T:
+    """A parameter's value. Raises HTTPError, with `failed` before the reason."""
+    try:
+        return read(text)
+    except ValueError as error:
+        raise HTTPError(status, f"{failed}{error}") from None
