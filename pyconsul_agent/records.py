@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, FrozenInstanceError, field, fields
+from types import MethodType
 from typing import Any, TypeVar, dataclass_transform
 
 ClassT = TypeVar("ClassT")
@@ -38,7 +39,7 @@ def dataclass(
         else:
             cls.__doc__ = cls.__doc__ or cls.__name__  # or one is made of the signature, slowly
             dataclasses.dataclass(cls, init=False, repr=False, eq=False, kw_only=kw_only)
-        methods: dict[str, Any] = {"__init__": _Compiled(cls, "__init__", _frozen_init if frozen else _init)}
+        methods: dict[str, Any] = {"__init__": _Init(cls, "__init__", _frozen_init if frozen else _init)}
         if repr:
             methods["__repr__"] = _shown
         if eq:
@@ -117,6 +118,34 @@ class _Compiled:
         method.__qualname__ = f"{cls.__qualname__}.{self._name}"
         setattr(cls, self._name, method)
         return method.__get__(instance, owner)
+
+
+class _Init(_Compiled):
+    """Makes the first instances without compiled code: of most classes, a start makes only one or two."""
+
+    _uncompiled = 16  # cost as much as compiling does
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        if instance is None or self._uncompiled <= 0:
+            return super().__get__(instance, owner)
+        self._uncompiled -= 1
+        return MethodType(self._fill, instance)
+
+    def _fill(self, instance: Any, /, *positional: Any, **named: Any) -> None:
+        known, left, unused = fields(self._cls), list(positional), dict(named)
+        values = [
+            left.pop(0) if left and each.init and not each.kw_only
+            else unused.pop(each.name, each.default) if each.init else each.default
+            for each in known
+        ]  # fmt: skip
+        pairs = list(zip(known, values, strict=True))
+        if left or unused or any(value is each.default_factory is MISSING for each, value in pairs):
+            super().__get__(instance)(*positional, **named)  # too many or too few: Python has the error's text
+            return
+        for each, value in pairs:
+            object.__setattr__(instance, each.name, each.default_factory() if value is MISSING else value)
+        if hasattr(self._cls, "__post_init__"):
+            instance.__post_init__()
 
 
 def _init(cls: Any, assignment: str = "self.{0} = {1}") -> str:

@@ -7,11 +7,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
+from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 

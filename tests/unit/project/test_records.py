@@ -49,3 +49,41 @@ def behavior(decorate):
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_a_class_behaves_as_that_of_the_standard_library(options):
     assert behavior(records.dataclass(**options)) == behavior(dataclasses.dataclass(**options))
+
+
+CALLS = [
+    (("a",), {}), (("a", (1,)), {"port": 2}), ((), {"name": "a", "tags": None}),
+    ((), {}), (("a", (), 1, 2), {}), (("a",), {"name": "b"}), (("a",), {"other": 1}), (("a",), {"seen": []}),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("options", OPTIONS, ids=str)
+@pytest.mark.parametrize(("positional", "named"), CALLS)
+def test_first_and_later_instances_are_made_and_refused_as_by_the_standard_library(options, positional, named):
+    def results(decorate):
+        @decorate
+        class Row:
+            name: str
+            tags: tuple = field(default_factory=tuple)
+            port: int = 80
+            seen: list = field(default_factory=list, init=False)
+
+        for _ in range(20):
+            try:
+                yield repr(Row(*positional, **named))
+            except TypeError as error:
+                yield str(error).rpartition("()")[2]
+
+    assert list(results(records.dataclass(**options))) == list(results(dataclasses.dataclass(**options)))
+
+
+def test_a_constructor_is_compiled_only_for_a_class_with_many_instances():
+    @records.dataclass(slots=True)
+    class Row:
+        port: int = 80
+
+    Row()
+    assert not inspect.isfunction(vars(Row)["__init__"])
+    for port in range(20):
+        Row(port)
+    assert inspect.isfunction(vars(Row)["__init__"])
