@@ -14,8 +14,6 @@ from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import struct, wire
-from pyconsul_agent.wire.go.documents import read, text_of
-from pyconsul_agent.wire.go.gojson_reader import decode, mismatch
 from pyconsul_agent.wire.go.gotypes import from_base64
 
 STDIN_BYTES_MAX = 512 * 1024 * 1024
@@ -299,6 +297,9 @@ def _present(api: API, key: str) -> Pair | None:
 
 def _entries(data: bytes) -> list[Entry]:
     """The keys of an export. Raises ValueError and DecodeError."""
+    from pyconsul_agent.wire.go.documents import read, text_of
+    from pyconsul_agent.wire.go.gojson_reader import mismatch
+
     doubts: list[str] = []
     value = read(text_of(data), "json", doubts)
     if doubts:
@@ -310,6 +311,8 @@ def _entries(data: bytes) -> list[Entry]:
 
 def _entry(item: object, number: int) -> Entry:
     """One key of an export. Raises ValueError that says which."""
+    from pyconsul_agent.wire.go.gojson_reader import decode
+
     try:
         entry = decode(Entry, item, lenient=True)
         if entry.flags < 0:

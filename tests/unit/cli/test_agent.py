@@ -328,6 +328,10 @@ def test_light_commands_import_nothing_heavy(arguments):
     assert done.returncode == 0, done.stderr
 
 
+def test_the_commands_for_keys_import_no_reader_of_files():
+    assert imported_by("pyconsul_agent.cli.commands.kv", {"pyconsul_agent.wire.go.gojson_reader"}) == []
+
+
 def test_an_agent_imports_rarely_used_modules_only_when_they_are_needed():
     """Together they would add a megabyte to each idle agent."""
     rare = {
