@@ -85,6 +85,8 @@ class ServerReads:
         self._key_calls = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
         """Calls of `KVS.Get` by their bytes around the key."""
         self._calls: dict[tuple[str, bytes], _KnownCall] = {}
+        self._asked_once = BoundedCache[int, None](CALLS_MAX)
+        """Hashes of calls. Only one that comes again is kept, so calls that are all different take no memory."""
         self._reply_bytes = 0
         self._unproven: list[tuple[bytes, str, Answered]] = []
         """Consistent reads of this turn of the loop: key and token."""
@@ -219,9 +221,13 @@ class ServerReads:
         if call is None:
             if (request := self._decoded(name, body)) is None:
                 return None, None
-            if len(self._calls) >= CALLS_MAX:
-                self._forget_calls()
-            call = self._calls[name, body] = _KnownCall(request)
+            call = _KnownCall(request)
+            if (mark := hash((name, body))) in self._asked_once:
+                if len(self._calls) >= CALLS_MAX:
+                    self._forget_calls()
+                self._calls[name, body] = call
+            else:
+                self._asked_once.put(mark, None)
         conditions = self._conditions(name, call.request)
         if conditions is None:
             return call.request, None
@@ -231,16 +237,16 @@ class ServerReads:
                 if call.count is not None:
                     call.count()
                 return call.request, kept
-        return call.request, self._reply(name, call, conditions)
+        return call.request, self._reply(name, call, conditions, keep=(name, body) in self._calls)
 
-    def _reply(self, name: str, call: _KnownCall, conditions: Hashable) -> bytes | RPCError | None:
+    def _reply(self, name: str, call: _KnownCall, conditions: Hashable, *, keep: bool) -> bytes | RPCError | None:
         reply = self._dispatcher.read_now(name, call.request)
         if reply is None or isinstance(reply, RPCError):
             return reply
         if rows_in(reply) > LARGE:
             return None
         data = msgpack.encode(reply)
-        if len(data) <= REPLY_BYTES_MAX:
+        if keep and len(data) <= REPLY_BYTES_MAX:
             kept = KeptReply(data, reply.last_contact)
             self._reply_bytes += len(kept) - len(call.reply or b"")
             call.reply, call.made_under = kept, conditions

@@ -342,6 +342,21 @@ def test_equal_reads_of_one_turn_share_a_call(counts):
     example(scenario)
 
 
+def test_a_server_keeps_only_the_replies_to_calls_that_come_again(monkeypatch):
+    kept, real = [], plain_reads.KeptReply
+    monkeypatch.setattr(plain_reads, "KeptReply", lambda *arguments: kept.append(arguments) or real(*arguments))
+
+    async def scenario(site):
+        line = await site.line(site.follower)
+        for expected in (0, 20):
+            kept.clear()
+            for port in range(20):
+                assert (await line.get(f"/v1/health/service/web?filter=Service.Port!={port}")).status == 200
+            assert len(kept) == expected
+
+    example(scenario)
+
+
 def test_more_different_reads_than_a_batch_holds_get_each_its_own_answer(counts):
     async def scenario(site):
         numbers = range(2 * BATCH_CALLS_MAX + 3)
