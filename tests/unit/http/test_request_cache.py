@@ -381,7 +381,7 @@ class Parsing:
         self.heads = []
         reader = RequestReader(self, self.pipeline, SilentLog(), "10.0.0.2", 65536)
         refusal = reader.feed(data, first=True)
-        if refusal is not None or not reader.at_rest:
+        if refusal is not None or not reader.between:
             return None
         if reader.complete == 1:
             self.cache.keep_headers(data, reader.head)

@@ -200,6 +200,17 @@ def test_a_stream_of_events_and_a_read_that_hangs_end_when_their_client_closes_i
     assert serve(half_closing, routes=slowly(finite=True, first_s=12)) == b""
 
 
+def test_a_stream_of_events_gives_way_to_a_request_behind_it_when_its_client_closes_its_half():
+    async def scenario(bench):
+        async with connection(bench) as (reader, writer):
+            writer.write(b"GET /v1/rows HTTP/1.1\r\nHost: x\r\n\r\n" + HEAD + b"Content-Length: 3\r\n\r\nabc")
+            writer.write_eof()
+            return await asyncio.wait_for(reader.read(), 1)
+
+    answer = serve(scenario, routes=slowly(finite=False) + Streaming().routes())
+    assert b"piece\r\n0\r\n\r\nHTTP/1.1 200 OK" in answer and answer.endswith(b"\r\n\r\n3")
+
+
 def test_an_answer_that_fails_in_its_rendering_closes_the_connection_at_once():
     async def pieces():
         yield b"one"

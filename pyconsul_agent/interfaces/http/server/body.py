@@ -10,6 +10,7 @@ from pyconsul_agent.errors import ConnectionLost, ConsulError
 
 WAITING_BYTES_MAX = 256 * 1024
 """Beyond it the client is not read until the handler has taken some."""
+BODY_UNREAD = "failed to read the request body: "
 
 
 class BodyStream:

@@ -8,7 +8,8 @@ The rules:
 
 * The head of a request and each part of its body must come in time, and the client must take its answers in time
   (`Timeouts`). One timer serves all connections, and deadlines are moved lazily.
-* A handler whose client has gone is cancelled. After a request that was refused nothing more is read.
+* A handler whose connection is lost is cancelled. After a request that was refused nothing more is read.
+* A client that has closed its sending half looks like one that has gone: its requests are run, but none may block.
 * Ten thousand connections may wait for an answer at a time, so a waiting one holds no more than it must.
 """
 
@@ -26,14 +27,14 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
-from pyconsul_agent.interfaces.http.server.body import BodyStream, cut_off
+from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, cut_off
 from pyconsul_agent.interfaces.http.server.forwarded import LastAnswer
-from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, taken_whole
+from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, bad, taken_whole
 from pyconsul_agent.interfaces.http.server.key_reads import names_one_key
-from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response
+from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
-from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, TOO_MANY, chunks, close_stream, rendered
+from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, STOPPING, TOO_MANY, chunks, close_stream, rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
@@ -43,10 +44,10 @@ LINGER_S = 0.5
 LINGER_BYTES_MAX = 8 * 1024 * 1024
 EOF_GRACE_S = 0.5
 EOF_READ_GRACE_S = 10.0
-"""How long an answer may still take when the client has closed its sending half, or all of it; the longer time is for
-a read that does not block. A finite answer that has begun is sent to its end: a client that has gone resets it."""
+"""How long a last read may take when the client sends no more; the longer time is for one that does not block."""
 PIPELINED_MAX = 16
-
+_CONTINUE = Response(100)
+"""Stands in the queue until the earlier requests are answered."""
 
 Recorder = Callable[[Request], Callable[[int], None]]
 """Is told of a request; what it returns is told the status of the answer."""
@@ -152,9 +153,12 @@ class Connection(TimedProtocol):
             _ = self._job.cancel()
 
     def end(self) -> asyncio.Task[None] | None:
-        """Close now; the handler in flight, cancelled."""
+        """Close now; the handler in flight, cancelled. If the server stops, its client is told."""
         self._cancel_timers()
         if self._transport is not None:
+            if self._server.stopped and self._busy and self._writable and not isinstance(self._answering, Response):
+                self._transport.write(STOPPING)
+                self._transport.close()
             self._transport.abort()
         return None if self._job is None else self._job.cancel()
 
@@ -213,12 +217,14 @@ class Connection(TimedProtocol):
         self._reader = reader
         if reader.in_body:
             self._expect(server.timeouts.body_s)
-        elif first and reader.head_bytes == 0:
+        elif first and reader.between:
             self._expect(server.timeouts.head_s)
         refusal = reader.feed(data, first=first)
         if refusal is not None:
-            self._refuse(refusal)
-        elif reader.at_rest:
+            self._refuse(refusal, RPCError(BODY_UNREAD + "malformed chunked encoding"))
+        elif reader.between:
+            if first and not reader.complete:  # only line ends, as some clients send behind a body
+                self._expect(server.timeouts.idle_s)
             if alone and reader.complete == 1:
                 server.cache.keep_headers(data, reader.head)
                 self._cache_request(data, reader.head)
@@ -230,14 +236,14 @@ class Connection(TimedProtocol):
         target, server = head.target, self._server
         if head.method != "GET" or not head.keep_alive or not isinstance(target, Target) or "expect" in head.headers:
             return
-        if server.cache.came_before(data) and server.pipeline.is_cacheable(target, self._request(head, target)):
+        if server.cache.came_before(data) and server.pipeline.is_cacheable(target, head.request(target, self._client)):
             head.cacheable, head.of_one_key, head.stale = True, names_one_key(data), "stale" in (target.query or ())
             server.cache.keep(data, head)
 
     def _cached_answer(self, head: Head) -> bytes | None:
         answer = self._server.cached_answer(head)
         if answer is not None and self._server.recorder is not None and isinstance(head.target, Target):
-            self._server.recorder(self._request(head, head.target))(int(answer.split(b" ", 2)[1]))
+            self._server.recorder(head.request(head.target, self._client))(int(answer.split(b" ", 2)[1]))
         return answer
 
     def _drop(self, size: int) -> None:
@@ -247,24 +253,29 @@ class Connection(TimedProtocol):
             self._transport.pause_reading()
 
     def eof_received(self) -> bool:
-        """The client sends no more. It may still read: an answer that is on its way gets a moment."""
-        if not self._busy or self._transport is None or self._transport.get_extra_info("sslcontext") is not None:
-            return False
-        self._fail_body(cut_off())
-        self._ending = self._loop.call_later(EOF_GRACE_S, self._grace_over, self._loop.time() + EOF_READ_GRACE_S)
-        self._refused = True
-        return True
+        """The client sends no more. It may still read."""
+        if self._reader is not None and not self._reader.between and not self._refused:
+            self._refuse(bad().response, cut_off())
+        if self._busy:
+            self._refused = True
+            self._limit_reads(None, 0.0)
+        return self._busy
 
-    def _grace_over(self, reads_until: float) -> None:
-        now = self._answering
-        if isinstance(now, Response):
-            goes_on = now.finite or now.stream is None
-        else:
-            goes_on = self._loop.time() < reads_until and (now is None or now.reads_at_once)
-        if goes_on and not self._closing:
-            self._ending = self._loop.call_later(EOF_GRACE_S, self._grace_over, reads_until)
-        else:
+    def _limit_reads(self, seen: Head | Response | None, waited_s: float) -> None:
+        """After EOF, again and again. `seen` was in work at the last look, and would have been for `waited_s` now."""
+        now, job = self._answering, self._job
+        if now is not seen or now is None or job is None:
+            waited_s = 0.0
+        elif now.blocks if isinstance(now, Head) else now.stream is not None and not now.finite:
+            if self._waiting and self._writable and not now.http10:
+                rest = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
+                job.cancel().add_done_callback(lambda _: self._done(rest))
+            else:
+                self._close()
+        elif waited_s >= EOF_READ_GRACE_S and isinstance(now, Head) and now.method == "GET" and not self._waiting:
             self._close()
+        if not self._closing:
+            self._ending = self._loop.call_later(EOF_GRACE_S, self._limit_reads, now, waited_s + EOF_GRACE_S)
 
     def _fail_body(self, error: ConsulError) -> bool:
         """Tell the handler that takes a body as it arrives that no more comes; whether there is one."""
@@ -272,13 +283,14 @@ class Connection(TimedProtocol):
         if stream is None or stream.complete:
             return False
         stream.fail(error)
-        self._refused = True
         return True
 
     # --- what the reader says ---------------------------------------------------------------------------------
 
     def continues(self) -> None:
-        if self._transport is not None and not self._busy and not self._waiting:
+        if self._busy or self._waiting:
+            self._waiting.append(_CONTINUE)
+        elif self._transport is not None:
             self._transport.write(CONTINUE)
 
     def body_begins(self) -> None:
@@ -318,10 +330,10 @@ class Connection(TimedProtocol):
             self._paused = True
             self._transport.pause_reading()
 
-    def _refuse(self, response: Response) -> None:
-        """No further request is read; what came before is answered first."""
+    def _refuse(self, response: Response, error: ConsulError) -> None:
+        """No further request is read; what came before is answered first. A handler of the body gets `error`."""
         self._refused = True
-        if response.status:
+        if not self._fail_body(error) and response.status:
             response.close = True
             self._waiting.append(response)
             self._answer()
@@ -338,7 +350,7 @@ class Connection(TimedProtocol):
                 if isinstance(item, Head) and isinstance(target := response, Target):
                     if item.stream is not None and not item.stream.complete:
                         self._expect(server.timeouts.body_s)  # here the handler itself waits for the body
-                    request = self._request(item, target)
+                    request = item.request(target, self._client)
                     answered = None if server.recorder is None else server.recorder(request)
                     stamp = server.pipeline.stamp(target, item.headers) if item.cacheable else None
                     response = await server.pipeline.answer(target, request)
@@ -394,18 +406,6 @@ class Connection(TimedProtocol):
         else:
             self._expect(self._server.timeouts.idle_s)
 
-    def _request(self, item: Head, target: Target) -> Request:
-        return Request(
-            item.method,
-            target.path,
-            target.query or Query(""),
-            item.headers,
-            item.body[0] if len(item.body) == 1 else b"".join(item.body),
-            self._client,
-            item.length,
-            item.stream,
-        )
-
     def _write(self, item: Head | Response, response: Response, stamp: Hashable | None) -> bool:
         """Write an answer, or the head of a stream, and cache it under `stamp`; whether the connection goes on."""
         keep_alive, accepts, method = False, "", "GET"
@@ -418,6 +418,9 @@ class Connection(TimedProtocol):
                 response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
             keep_alive = item.keep_alive and not response.close
             accepts, method = item.headers.get("accept-encoding", ""), item.method
+        elif item is _CONTINUE and self._transport is not None:
+            self._transport.write(CONTINUE)
+            return True
         if self._transport is None or self._closing:
             return keep_alive
         before, after = rendered(response, keep_alive=keep_alive, accepts=accepts, method=method)
@@ -474,13 +477,10 @@ class Connection(TimedProtocol):
             self._ending.cancel()
 
     def _timed_out(self) -> None:
-        if self._closing:
-            return
         reader = self._reader
-        in_body = reader is not None and reader.in_body
-        if in_body and self._fail_body(RPCError("failed to read the request body: i/o timeout")):
-            return
-        if in_body or (reader is not None and reader.head_bytes):
-            self._refuse(Response(408, b"408 Request Timeout", TEXT, close=True))
+        if self._closing or (self._busy and (reader is None or reader.between or reader.head is not self._answering)):
+            return  # a pipelined request waits for the server, not the server for it
+        if reader is not None and not reader.between:
+            self._refuse(Response(408, b"408 Request Timeout", TEXT), RPCError(BODY_UNREAD + "i/o timeout"))
         else:
             self._close()

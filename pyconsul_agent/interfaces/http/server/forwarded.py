@@ -8,7 +8,7 @@ from functools import partial
 from pyconsul_agent.agent.plain_reads import NotPlain, PlainRead, Reads
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Response
 from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
@@ -46,14 +46,14 @@ class ForwardedReads:
         self._date = date
 
     def plain_read(self, head: Head) -> PlainRead[Response] | None:
-        """The request as a plain read, if it is one."""
+        """The request as a plain read, if it is one. It has no client: it is that of all who send its bytes."""
         pipeline, target = self._pipeline, head.target
         if head.read is not None and head.reloads == pipeline.reloads:
             return head.read
         if not isinstance(target, Target) or target.route is None or head.body or head.http10 or not head.keep_alive:
             return None
-        request, handler = _request(head), self._handlers.get(target.route.pattern)
-        if request is None or handler is None or not pipeline.is_cacheable(target, request, PARAMETERS):
+        request, handler = head.request(target, ""), self._handlers.get(target.route.pattern)
+        if target.query is None or handler is None or not pipeline.is_cacheable(target, request, PARAMETERS):
             return None
         if target.route.access.looks_at_token or pipeline.refuse(target, head.method, "") is not None:
             return None
@@ -103,9 +103,8 @@ class ForwardedReads:
         except NotPlain:
             return None, 0
         except Exception as error:
-            request = _request(head)
-            assert request is not None
-            response = self._pipeline.failed(request, error)
+            assert isinstance(head.target, Target)
+            response = self._pipeline.failed(head.request(head.target, ""), error)
         if response.stream is not None:
             return None, 0
         accepts = head.headers.get("accept-encoding", "")
@@ -114,11 +113,3 @@ class ForwardedReads:
         if head.cacheable and answer.status in CACHED_STATUSES and self._cache.admits(answer, head.answer):
             head.answer = answer
         return answer, getattr(reply, "last_contact", 0)
-
-
-def _request(head: Head) -> Request | None:
-    """Without the client's address: a cached request is that of all who send its bytes."""
-    target = head.target
-    if not isinstance(target, Target) or target.query is None:
-        return None
-    return Request(head.method, target.path, target.query, head.headers, b"", "", head.length)

@@ -12,7 +12,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import ResolvedToken, RightEnded, TokenResolver
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
-from pyconsul_agent.interfaces.http.server.message import WAITING, Query, Request, Response, secret_of
+from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, secret_of
 from pyconsul_agent.interfaces.http.server.routes import Route
 
 
@@ -53,9 +53,7 @@ class Gate:
                     secret, lambda who: who.authorizer is rights, handler(request)
                 )
             except RightEnded:  # judged anew, and answered without a wait
-                query = Query("")
-                query.pairs = [pair for pair in request.query.pairs if pair[0] not in WAITING]
-                request = replace(request, query=query, who=await self.identify(request))
+                request = replace(request, query=request.query.without_wait(), who=await self.identify(request))
                 enforce(route.access, request.rights, request)
                 response = await handler(request)
         else:

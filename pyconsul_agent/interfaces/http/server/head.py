@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
+from dataclasses import replace
 
 from pyconsul_agent import patterns
 from pyconsul_agent.agent.plain_reads import PlainRead
 from pyconsul_agent.interfaces.http.server.body import BodyStream
-from pyconsul_agent.interfaces.http.server.message import TEXT, Response, text_response
+from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Target
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.wire.plain_reads import KeptReply
@@ -107,11 +108,22 @@ class Head:
         self.stream: BodyStream | None = None
         self.target: Target | Response = _UNREAD
 
+    def request(self, target: Target, client: str) -> Request:
+        """As its handler sees it."""
+        body, query = self.body[0] if len(self.body) == 1 else b"".join(self.body), target.query or Query("")
+        return Request(self.method, target.path, query, self.headers, body, client, self.length, self.stream)
+
     @property
-    def reads_at_once(self) -> bool:
-        """Whether it is a read that does not block."""
+    def blocks(self) -> bool:
+        """Whether it is a blocking query."""
         query = self.target.query if isinstance(self.target, Target) else None
-        return self.method == "GET" and query is not None and not query.waits
+        return self.method == "GET" and query is not None and query.waits
+
+    def without_wait(self) -> Head:
+        """Make this blocking query one that is answered at once."""
+        assert isinstance(self.target, Target) and self.target.query is not None
+        self.target = replace(self.target, query=self.target.query.without_wait())
+        return self
 
 
 class Refused(Exception):

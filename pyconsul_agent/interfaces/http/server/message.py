@@ -60,6 +60,12 @@ class Query:
         """Whether it is that of a blocking query."""
         return any(name in WAITING for name, _ in self.pairs)
 
+    def without_wait(self) -> Query:
+        """The same, but not blocking."""
+        query = Query("")
+        query.pairs = [pair for pair in self.pairs if pair[0] not in WAITING]
+        return query
+
     def all(self, name: str) -> list[str]:
         """Every value of `name`."""
         return [value for key, value in self.pairs if key == name]

@@ -101,11 +101,6 @@ class RequestReader:
         self.complete = 0
         """Requests that the last `feed` completed."""
 
-    @property
-    def at_rest(self) -> bool:
-        """Whether no byte of a further request has come."""
-        return self.between and not self.head_bytes
-
     def feed(self, data: bytes, *, first: bool) -> Response | None:
         """Read on; the answer to what cannot be taken, after which nothing more may be fed.
 
@@ -240,7 +235,7 @@ class RequestReader:
         if expect is not None:
             if expect.lower() != "100-continue":
                 raise Refused(Response(417, close=True))
-            if not head.http10:
+            if not head.http10 and (head.length or "transfer-encoding" in head.headers):
                 self._sink.continues()
         self._upgrading = self._parser.should_upgrade() and head.method != "CONNECT"
         self.in_body = True

@@ -106,7 +106,7 @@ class HTTPServer:
             self._listeners.append(listener)
 
     async def stop(self) -> None:
-        """Stop listening and end every connection; requests in flight are cancelled."""
+        """Stop listening and end every connection; requests in flight are cancelled, and answered with 500."""
         self.stopped = True
         for listener in self._listeners:
             await listener.close()

@@ -1,0 +1,84 @@
+"""Requests that follow each other on a connection: none is dropped, whatever stands before or behind it."""
+
+import asyncio
+import re
+
+import pytest
+
+from pyconsul_agent.acl.access import ANYONE
+from pyconsul_agent.interfaces.http.server.message import text_response
+from pyconsul_agent.interfaces.http.server.routes import Route
+from tests.unit.http.bench import connection, serve
+
+EOF = None
+BLOCKING = b"GET /v1/slow?index=1 HTTP/1.1\r\nHost: x\r\n\r\n"
+READ = b"GET /v1/slow HTTP/1.1\r\nHost: x\r\n\r\n"
+WRITE = b"PUT /v1/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv"
+EXPECTING = WRITE.replace(b"Host", b"Expect: 100-continue\r\nHost")
+
+
+def talk(*parts, takes_s=1.0):
+    """Send bytes or EOF, or pause for a number of seconds. The statuses, the writes, and the seconds until the end."""
+    written = []
+
+    async def slow(request):
+        await asyncio.sleep(300 if request.query.waits else takes_s)
+        written.extend(request.body)
+        return text_response("")
+
+    async def scenario(bench):
+        async with connection(bench) as (reader, writer):
+            start = bench.world.loop.time()
+            for part in parts:
+                if part is EOF:
+                    writer.write_eof()
+                elif isinstance(part, bytes):
+                    writer.write(part)
+                else:
+                    await asyncio.sleep(part)
+            statuses = [int(each) for each in re.findall(rb"HTTP/1\.1 (\d+)", await reader.read())]
+            return statuses, len(written), int(bench.world.loop.time() - start)
+
+    return serve(scenario, routes=[Route("/v1/slow", (("GET", slow), ("PUT", slow)), ANYONE, blocking=True)])
+
+
+def test_all_requests_before_a_half_close_are_run_and_answered():
+    assert talk((WRITE + READ) * 20, EOF) == ([200] * 40, 20, 40)
+
+
+def test_a_slow_write_outlasts_a_half_close():
+    assert talk(WRITE, EOF, takes_s=30) == ([200], 1, 30)
+
+
+def test_after_a_half_close_a_blocking_query_gives_way_to_what_follows():
+    assert talk(BLOCKING + WRITE, EOF) == ([200, 200], 1, 2)
+
+
+def test_after_a_half_close_a_last_blocking_query_is_released():
+    assert talk(WRITE + BLOCKING, EOF, takes_s=1.2) == ([200], 1, 2)
+
+
+@pytest.mark.parametrize("part", [WRITE[:-1], WRITE[:20]])
+def test_a_request_that_a_half_close_cuts_off_is_refused(part):
+    assert talk(part, EOF) == ([400], 0, 0)
+    assert talk(WRITE + part, EOF) == ([200, 400], 1, 1)
+
+
+def test_a_request_behind_a_blocking_query_waits_as_long_as_that_takes():
+    assert talk(BLOCKING, 1, WRITE) == ([200, 200], 1, 301 + 120)
+
+
+def test_a_line_end_behind_a_body_is_no_request():
+    assert talk(WRITE, 2, b"\r\n") == ([200], 1, 2 + 120)
+    assert talk(WRITE, 0.5, b"\r\n") == ([200], 1, 1 + 120)
+    assert talk(WRITE, 2, b"\r\n", 30, WRITE, EOF) == ([200, 200], 2, 33)
+
+
+def test_a_pipelined_request_is_asked_for_its_body_in_its_turn():
+    assert talk(WRITE + EXPECTING, EOF)[:2] == ([200, 100, 200], 2)
+    assert talk(BLOCKING, 1, EXPECTING[:-1], 310, b"v", EOF)[:2] == ([200, 100, 200], 1)
+    assert talk(WRITE + EXPECTING[:-1])[:2] == ([200, 100, 408], 1)
+
+
+def test_an_empty_body_is_not_asked_for():
+    assert talk(EXPECTING[:-1].replace(b"Length: 1", b"Length: 0"), EOF)[0] == [200]
