@@ -332,8 +332,8 @@ class Agent:
         """Leave the cluster in order. `stop` follows."""
         await self.delegate.leave()
 
-    async def stop(self) -> None:
-        """Stop everything in order; nothing is left afterwards. Idempotent."""
+    async def stop(self, *, silently: bool = False) -> None:
+        """Stop everything in order; nothing is left afterwards. Idempotent. `silently`: as `HTTPServer.stop`."""
         self._log.event("shutdown_requested")
         await self._tasks.close()
         await self._watches.stop()
@@ -346,7 +346,7 @@ class Agent:
         self._metrics.close()
         self._log.event("shutdown_complete")
         await self._dns.stop()
-        await self._http.stop()
+        await self._http.stop(silently=silently)
         if self._unlock is not None:
             self._unlock()
             self._unlock = None

@@ -184,7 +184,7 @@ class Instance:
         for asked in self._asked:
             asked.cancel()
         try:
-            await self._agent.stop()
+            await self._agent.stop(silently=True)
         finally:
             await self._env.blocking.close()
 

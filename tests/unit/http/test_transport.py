@@ -1,6 +1,7 @@
 """The HTTP server over a simulated network: what it accepts, refuses, bounds and cancels."""
 
 import asyncio
+import contextlib
 import gzip
 
 import pytest
@@ -409,3 +410,16 @@ def test_connections_that_end_leave_no_deadline_behind():
         return len(bench.requests), len(bench.server.deadlines), len(bench.server._connections)
 
     assert serve(scenario) == (20, 0, 0)
+
+
+@pytest.mark.parametrize("silently", [False, True])
+def test_a_server_that_stops_answers_500_unless_it_stands_for_a_crash(silently):
+    async def scenario(bench):
+        async with connection(bench) as (reader, writer):
+            writer.write(b"GET /v1/block?index=1 HTTP/1.1\r\nHost: x\r\n\r\n")
+            await asyncio.sleep(1)
+            await bench.server.stop(silently=silently)
+            with contextlib.suppress(ConnectionResetError):
+                return body_of(await reader.read())
+
+    assert serve(scenario) == (None if silently else b"the agent is shutting down")

@@ -34,7 +34,7 @@ from pyconsul_agent.interfaces.http.server.key_reads import names_one_key
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
-from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, STOPPING, TOO_MANY, chunks, close_stream, rendered
+from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, TOO_MANY, chunks, close_stream, rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
@@ -152,12 +152,12 @@ class Connection(TimedProtocol):
         if self._job is not None:
             _ = self._job.cancel()
 
-    def end(self) -> asyncio.Task[None] | None:
-        """Close now; the handler in flight, cancelled. If the server stops, its client is told."""
+    def end(self, answer: bytes = b"") -> asyncio.Task[None] | None:
+        """Close now; the handler in flight, cancelled. A request that has no answer yet gets this one."""
         self._cancel_timers()
         if self._transport is not None:
-            if self._server.stopped and self._busy and self._writable and not isinstance(self._answering, Response):
-                self._transport.write(STOPPING)
+            if answer and self._busy and self._writable and not isinstance(self._answering, Response):
+                self._transport.write(answer)
                 self._transport.close()
             self._transport.abort()
         return None if self._job is None else self._job.cancel()

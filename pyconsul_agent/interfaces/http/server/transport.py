@@ -20,6 +20,7 @@ from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
+from pyconsul_agent.interfaces.http.server.rendering import STOPPING
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
@@ -105,8 +106,8 @@ class HTTPServer:
                 listener = await self._net.listen(factory, host, port)
             self._listeners.append(listener)
 
-    async def stop(self) -> None:
-        """Stop listening and end every connection; requests in flight are cancelled, and answered with 500."""
+    async def stop(self, *, silently: bool = False) -> None:
+        """Stop listening and end every connection; requests in flight are cancelled, with a 500 unless `silently`."""
         self.stopped = True
         for listener in self._listeners:
             await listener.close()
@@ -114,7 +115,7 @@ class HTTPServer:
         for handshakes in self._handshakes:
             handshakes.close()
         self._handshakes.clear()
-        ending = [connection.end() for connection in list(self._connections)]
+        ending = [connection.end(b"" if silently else STOPPING) for connection in list(self._connections)]
         await asyncio.gather(*(task for task in ending if task is not None), return_exceptions=True)
 
     @property
