@@ -159,9 +159,10 @@ def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
     if not isinstance(value, list):
         raise mismatch(value, name, "[]types.CheckID")
     for item in value:
-        if not isinstance(item, str):
+        if not isinstance(item, str | None):
             raise mismatch(item, name, "types.CheckID")
-    return tuple(value)
+    # compat: the list is read over its default, and null leaves an item as it was
+    return tuple(("" if at else "serfHealth") if item is None else item for at, item in enumerate(value))
 
 
 def _lock_delay(value: Any, default: Duration) -> Duration:

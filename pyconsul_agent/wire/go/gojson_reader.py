@@ -288,6 +288,8 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
         if field.metadata.get("json_hidden"):
             continue
         go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
+        if convert is _duration and issubclass(form, CheckType):
+            convert = _check_duration
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
                 found.setdefault(name, _Field(field.name, go_name, convert, is_snake=True))
@@ -365,13 +367,18 @@ def _map(convert: Convert, go_type: str, value: Any, path: str) -> dict[str, Any
     return {key: convert(item, path) for key, item in value.items()}
 
 
-def to_duration(value: Any) -> Duration:
-    """A duration given as text or as nanoseconds; other types count as not given. Raises ValueError."""
+def _duration(value: Any, path: str) -> Duration:
+    """Text or nanoseconds; other types count as not given."""
     if isinstance(value, str):
-        return parse_duration(value) if value else Duration(0)
+        return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return Duration(0)
     return Duration(int(value))
+
+
+def _check_duration(value: Any, path: str) -> Duration:
+    # compat: Consul refuses an empty text; `Agent.service(check={...})` passes one on
+    return _duration(value or 0, path)
 
 
 def _text(value: Any, path: str) -> str:
@@ -407,7 +414,13 @@ def _float(value: Any, path: str) -> float:
 
 
 def _base64(value: Any, path: str) -> bytes:
-    return from_base64(_text(value, path))
+    """Bytes as base64, or as a list of numbers."""
+    if not isinstance(value, list):
+        return from_base64(_text(value, path))
+    for item in value:
+        if item is not None and (type(item) is not int or not 0 <= item <= 0xFF):
+            raise mismatch(item, path, "uint8")
+    return bytes([item or 0 for item in value])
 
 
 def _time(value: Any, path: str) -> GoTime:
@@ -415,7 +428,7 @@ def _time(value: Any, path: str) -> GoTime:
 
 
 _SIMPLE: dict[Any, Convert] = {
-    Duration: lambda value, path: to_duration(value),
+    Duration: _duration,
     GoTime: _time,
     str: _text,
     bytes: _key,

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pyconsul_agent.structs.acl import ACLToken
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
@@ -163,3 +164,9 @@ def test_numbers_that_go_cannot_hold_are_refused_wherever_they_stand(body, numbe
 
 def test_the_largest_numbers_are_taken():
     assert parse(b"[1.7976931348623157e308, 18446744073709551615, 1e-400]") == [1.7976931348623157e308, 2**64 - 1, 0.0]
+
+
+def test_an_empty_duration_is_refused_but_in_an_agents_check():
+    with pytest.raises(ValueError, match='time: invalid duration ""'):
+        decode(ACLToken, {"ExpirationTTL": ""})
+    assert decode(CheckType, {"Interval": ""}).interval == 0
