@@ -15,7 +15,7 @@ def trouble_with(host: str, port: int, name: str) -> str:
     except TimeoutError:
         return "no answer"
     except DNSError as error:
-        return f"{type(error).__name__}: {error}"
+        return f"an answer that is no DNS: {error}"
     except UnicodeError:
         return "a name that DNS cannot carry"
     except OSError as error:

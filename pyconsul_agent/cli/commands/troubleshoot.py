@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +24,8 @@ DIAL_S = 2.0
 PAUSE_S = 0.25
 UDP = "udp://"
 ID_CONFLICT = "has conflicting node ID"
+ERROR_CLASS = re.compile(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
+"""What an agent's reason has in front of a failed dial, for its log."""
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "give a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
@@ -72,7 +75,7 @@ def faults_of(seen: Seen) -> list[str]:
     if not seen.leader:
         faults += _twins(seen, is_alone=not others)
         unknown = "the servers do not say why" if seen.is_server else "run this command on a server to see why"
-        faults.append(f"there is no leader: {seen.reason or unknown}")
+        faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
         return faults
     if seen.is_refused:
         return [f"its leader is {seen.leader}, but the servers do not know the token: the catalog was not checked"]

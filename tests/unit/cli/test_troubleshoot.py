@@ -25,6 +25,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({}, []),
         ({"is_server": True, "members": {"a": 1}, "catalog": {"a": "1"}}, []),
         ({"leader": "", "reason": "no quorum"}, ["there is no leader: no quorum"]),
+        ({"leader": "", "reason": "missing: s (DialRefused: dial tcp: refused)"}, [r"s \(dial tcp: refused\)"]),
         (ALONE, ["knows no other member and was not told of any", "no leader: No known Consul servers"]),
         ({**ALONE, "dialled": {"s1": "no such host"}}, ["told to join s1: no such host", "no leader"]),
         (
