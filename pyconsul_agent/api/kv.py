@@ -2,19 +2,33 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 from typing import Any, SupportsIndex, TypeVar, Unpack, cast
 
-from pyconsul_agent.api.calls import MISSING, Call, Options, ReadOptions, command, encoded, escaped, reading, writing
+from pyconsul_agent.api.calls import (
+    MISSING,
+    Call,
+    Options,
+    ReadOptions,
+    body_of,
+    command,
+    encoded,
+    escaped,
+    reading,
+    writing,
+)
 from pyconsul_agent.api.changes import Version, version_at, versions
-from pyconsul_agent.api.errors import NotFound
+from pyconsul_agent.api.errors import NotFound, refusal
 from pyconsul_agent.api.operations import Blocking, Group, M, operation, procedure, watching
 from pyconsul_agent.api.rows import first, go, many, one
 
 T = TypeVar("T")
 
 KV_PATH = "/v1/kv/"
+TXN = "/v1/txn"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +84,7 @@ class KV(Group[M]):
     @procedure
     async def history(self, key: str, *, limit: int = 100, **options: Unpack[ReadOptions]) -> list[Version]:
         """The last `limit` versions of `key`, oldest first. Earlier values are kept under `history.kv_prefixes`."""
-        entry = await self._caller.perform(read_key(key, options))
+        entry = await self._caller.perform(_read_any_key(key, options))
         known = {each.index: each for each in await versions(self._caller, key, _count(limit), 0, options)}
         if entry is not None:
             listed = known.get(entry.index) or Version(entry.index, None, None, entry.flags)
@@ -84,7 +98,7 @@ class KV(Group[M]):
         False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists).
         """
         index, cas, reads = unsigned("index", index), checked_index(cas), cast("ReadOptions", options)
-        entry = await self._caller.perform(read_key(key, reads))
+        entry = await self._caller.perform(_read_any_key(key, reads))
         present = 0 if entry is None else entry.index
         if cas not in (None, present):
             return False
@@ -94,10 +108,10 @@ class KV(Group[M]):
         if version is None:
             raise NotFound(f"the journal has no version {index} of {key!r}")
         if version.deleted:
-            return entry is None or await self._caller.perform(delete_key(key, present, options))
+            return entry is None or await self._caller.perform(_replace_any_key(key, present, None, 0, options))
         if version.value is None:
             raise NotFound(f"the value of version {index} of {key!r} is not kept (see history.kv_prefixes)")
-        return await self._caller.perform(write_key(key, version.value, version.flags, options, cas=present))
+        return await self._caller.perform(_replace_any_key(key, present, version.value, version.flags, options))
 
     @operation
     def put(
@@ -167,6 +181,43 @@ def write_key(key: str, value: str | bytes, flags: int, options: Options, **cond
 def delete_key(key: str, cas: int | None, options: Options) -> Call[bool]:
     """The removal of one key."""
     return writing("DELETE", KV_PATH + escaped(key), one(bool), options, query={"cas": checked_index(cas)})
+
+
+def _fits_a_path(key: str) -> bool:
+    """Whether `/v1/kv/` reaches it. Only transactions reach a key with `//`, or with `.` or `..` between slashes."""
+    return not isinstance(key, str) or not ("//" in f"/{key}" or {".", ".."} & set(key.split("/")))
+
+
+def _read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
+    if _fits_a_path(key):
+        return read_key(key, options)
+    call = reading(TXN, _found, options, accepted=(HTTPStatus.CONFLICT,))
+    return replace(call, method="PUT", body=body_of([{"KV": {"Verb": "get", "Key": key}}]))
+
+
+def _found(answer: Any) -> Entry | None:
+    """The result of a transaction that gets one key, which fails if there is none."""
+    _raise_unless(answer, "doesn't exist")
+    return first(Entry)([result["KV"] for result in answer["Results"] or ()])
+
+
+def _replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options: Options) -> Call[bool]:
+    """Set a key, or without `value` remove it, if its index is `cas`."""
+    if _fits_a_path(key):
+        return delete_key(key, cas, options) if value is None else write_key(key, value, flags, options, cas=cas)
+    change = {"Verb": "delete-cas"} if value is None else {"Verb": "cas", "Value": b64encode(value).decode()}
+    steps = [{"KV": {**change, "Key": key, "Index": cas, "Flags": flags}}]
+    call = writing("PUT", TXN, lambda answer: not _raise_unless(answer, "index is stale"), options, steps)
+    return replace(call, accepted=(HTTPStatus.CONFLICT,))
+
+
+def _raise_unless(answer: Any, expected: str) -> bool:
+    """Whether a transaction has failed for the `expected` reason. Raises APIError for any other."""
+    why = "".join(error["What"] for error in answer["Errors"] or ())
+    if why and not why.endswith(expected):
+        status = HTTPStatus.FORBIDDEN if "Permission denied" in why else HTTPStatus.CONFLICT
+        raise refusal("PUT", TXN, status, why.encode())
+    return bool(why)
 
 
 def checked_index(cas: int | None) -> int | None:

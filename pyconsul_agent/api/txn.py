@@ -12,10 +12,9 @@ from typing import Any, Self
 from pyconsul_agent.api.calls import Call, Options, encoded, given, writing
 from pyconsul_agent.api.errors import PermissionDenied, TransactionFailed
 from pyconsul_agent.api.health import HealthCheck, Node, ServiceInfo
-from pyconsul_agent.api.kv import Entry, checked_index, unsigned
+from pyconsul_agent.api.kv import TXN, Entry, checked_index, unsigned
 from pyconsul_agent.api.rows import Document, frozen, many, one
 
-TXN = "/v1/txn"
 _RESULTS: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, "Check": HealthCheck}
 
 

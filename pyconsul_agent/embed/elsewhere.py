@@ -10,9 +10,9 @@ from urllib.parse import quote, urlsplit
 from pyconsul_agent.api.calls import escaped
 from pyconsul_agent.api.connection import from_environment
 from pyconsul_agent.api.durations import Duration
+from pyconsul_agent.api.kv import TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
-from pyconsul_agent.api.txn import TXN
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.described import Address
 from pyconsul_agent.embed.trace import RecordedRequest

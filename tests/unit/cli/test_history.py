@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent import Agent as AsyncAgent
-from pyconsul_agent import ChangesGone, NotFound, RequestTimeout
+from pyconsul_agent import ChangesGone, NotFound, RequestTimeout, Txn
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.test_later import consul
 
@@ -40,6 +40,23 @@ def test_a_key_is_rolled_back_to_a_value_with_its_flags_and_to_its_deletion(agen
     assert run(agent, "kv", "history", "-diff", "app/a")[1].endswith("@@ -1,2 +1,2 @@\n one\n-\\x1b[2J\n+two\n")
     assert kv.rollback("app/a", deleted.index) and kv.get("app/a") is None
     assert [version.deleted for version in kv.history("app/a", limit=2)] == [False, True]
+
+
+@pytest.mark.parametrize("key", ["app/http://x", "app/./x"])
+def test_a_key_that_no_path_reaches_has_versions_and_is_rolled_back(agent, key):
+    assert "No key exists" in run(agent, "kv", "history", key)[2]
+    for step in (Txn.put(key, "one", flags=7), Txn.delete(key), Txn.put(key, "two")):
+        agent.client.txn([step])
+    lines = run(agent, "kv", "history", key)[1].splitlines()
+    assert [line.split()[-1] for line in lines[1:]] == [
+        "one",
+        "(deleted)",
+        "two",
+    ]
+    first, deleted, _ = agent.kv.history(key, stale=True)
+    assert agent.kv.rollback(key, deleted.index)
+    assert run(agent, "kv", "rollback", key, first.index)[0] == 0
+    assert [(each.value, each.flags) for each in agent.kv.history(key, limit=2)] == [(None, 0), (b"one", 7)]
 
 
 def test_what_is_not_kept_is_said_so_and_not_written(agent):
