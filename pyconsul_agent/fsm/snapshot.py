@@ -12,13 +12,12 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, TypeVar
 
-import msgpack
-
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.state import config_entry, gateway, losses, node_index, virtual_ip
+from pyconsul_agent.state.registration import node_of
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
     SINGLETON,
@@ -32,7 +31,7 @@ from pyconsul_agent.state.store import (
     service_key,
 )
 from pyconsul_agent.state.table import fold, join
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import converted, wire
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceName
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import ConfigEntry
@@ -49,13 +48,12 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry
 from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, PeeredServiceName, ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import build, encode, pack
+from pyconsul_agent.wire.snapshot_records import records_of
 from pyconsul_agent.wire.unknown_fields import build_noting_unknown
 
 T = TypeVar("T")
 RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
-RECORD_BYTES_MAX = 256 * 1024 * 1024
-FEED_BYTES = 64 * 1024
 LOCAL_PEER = "peer.~:"
 """Since 1.13 Consul puts this before the names of the catalog's indexes; it reads snapshots without it too."""
 
@@ -172,17 +170,7 @@ def _registrations(image: Image) -> Iterator[RegisterRequest]:
     for row in _sorted(image, "checks"):
         checks.setdefault(fold(row.node), []).append(row)
     for node in _sorted(image, "nodes"):
-        base = RegisterRequest(
-            datacenter=node.datacenter,
-            id=node.id,
-            node=node.node,
-            address=node.address,
-            tagged_addresses=node.tagged_addresses,
-            node_meta=node.meta,
-            locality=node.locality,
-            create_index=node.create_index,
-            modify_index=node.modify_index,
-        )
+        base = converted(node, RegisterRequest, node_meta=node.meta)
         yield base
         for service in services.get(fold(node.node), ()):
             yield replace(base, service=service.service)
@@ -195,40 +183,15 @@ def _registrations(image: Image) -> Iterator[RegisterRequest]:
 
 def read(stream: Iterable[bytes]) -> tuple[Store, Assembler]:
     """Build a state from the stream, in any order of records. Raises DecodeError."""
-    records = _parse(stream)
+    records = records_of(stream, header=True, cut_short="snapshot ends in the middle of a record")
     header = next(records, None)
     if header is None or not isinstance(header[1], dict) or type(header[1].get(b"LastIndex", 0)) is not int:
         raise DecodeError("snapshot has no header")
     loader = _Loader(header[1].get(b"LastIndex", 0))
-    for kind, value in records:
+    for kind, value, _ in records:
         loader.take(kind, value)
     loader.finish()
     return loader.store, loader.assembler
-
-
-def _parse(stream: Iterable[bytes]) -> Iterator[tuple[int, Any]]:
-    """(type, value) of each record; the header comes first with type -1."""
-    unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=RECORD_BYTES_MAX)
-    kind: int | None = -1
-    for piece in stream:
-        for at in range(0, len(piece), FEED_BYTES):
-            try:
-                unpacker.feed(piece[at : at + FEED_BYTES])
-                while True:
-                    if kind is None:
-                        byte = unpacker.read_bytes(1)
-                        if not byte:
-                            break
-                        kind = byte[0]
-                    value = unpacker.unpack()
-                    yield kind, value
-                    kind = None
-            except msgpack.OutOfData:
-                continue
-            except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
-                raise DecodeError(f"malformed snapshot: {type(error).__name__}: {error}"[:200]) from error
-    if kind is not None:
-        raise DecodeError("snapshot ends in the middle of a record")
 
 
 class _Loader:
@@ -344,26 +307,12 @@ class _Loader:
         request = self._build(RegisterRequest, value)
         name = request.node
         if (request.service is None and request.check is None) or self.tables.nodes.get(fold(name)) is None:
-            self.tables.nodes.put(fold(name), self._node(request))
+            self.tables.nodes.put(fold(name), self._dated(node_of(request)))
         if request.service is not None:
             row = ServiceRow(name, self._dated(request.service))
             self.tables.services.put(service_key(name, request.service.id), row)
         for check in ((request.check,) if request.check else ()) + (request.checks or ()):
             self.tables.checks.put(check_key(check.node, check.check_id), self._dated(check))
-
-    def _node(self, request: RegisterRequest) -> Node:
-        row = Node(
-            id=request.id,
-            node=request.node,
-            address=request.address,
-            datacenter=request.datacenter,
-            tagged_addresses=request.tagged_addresses,
-            meta=request.node_meta,
-            locality=request.locality,
-            create_index=request.create_index,
-            modify_index=request.modify_index,
-        )
-        return self._dated(row)
 
     def _dated(self, row: RowT) -> RowT:
         """Rows of old versions have no indexes; they get the snapshot's."""

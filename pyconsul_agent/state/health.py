@@ -11,6 +11,7 @@ from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, behind_gateway
 from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw, service_key
 from pyconsul_agent.state.table import SEPARATOR, fold
 from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, NodeInfo
@@ -139,12 +140,9 @@ def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]
 
 def _dump(store: Store, node: Node) -> NodeInfo:
     prefix = node_prefix(node.node)
-    return NodeInfo(
-        id=node.id,
-        node=node.node,
-        address=node.address,
-        tagged_addresses=node.tagged_addresses,
-        meta=node.meta,
+    return converted(
+        node,
+        NodeInfo,
         services=tuple(row.service for row in store.tables.services.scan(prefix)) or None,
         checks=tuple(store.tables.checks.scan(prefix)) or None,
     )

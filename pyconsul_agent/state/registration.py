@@ -9,7 +9,7 @@ from pyconsul_agent.state import gateway, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import ServiceRow, Txn, check_key, kind_index, node_prefix, service_index, service_key
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.base import equal_but_for_indexes
+from pyconsul_agent.structs.base import converted, equal_but_for_indexes
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
@@ -47,17 +47,7 @@ def register(txn: Txn, request: RegisterRequest) -> None:
 
 def node_of(request: RegisterRequest) -> Node:
     """The node that a registration describes."""
-    return Node(
-        id=request.id,
-        node=request.node,
-        address=request.address,
-        datacenter=request.datacenter,
-        tagged_addresses=request.tagged_addresses,
-        meta=request.node_meta,
-        locality=request.locality,
-        create_index=request.create_index,
-        modify_index=request.modify_index,
-    )
+    return converted(request, Node, meta=request.node_meta)
 
 
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Literal
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.structs.base import converted, record
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     NodeService,
@@ -91,20 +91,13 @@ def _proxy_faults(service: NodeService) -> Iterator[Fault]:
 def service_of(definition: ServiceDefinition) -> NodeService:
     """The service that is registered for a definition."""
     proxy = definition.proxy or ConnectProxyConfig()
-    return NodeService(
-        kind=definition.kind,
+    return converted(
+        definition,
+        NodeService,
         id=definition.id or definition.name,
         service=definition.name,
-        tags=definition.tags,
-        address=definition.address,
-        tagged_addresses=definition.tagged_addresses,
-        meta=definition.meta,
         port=definition.port or default_port(definition.ports),
         ports=definition.ports or None,
-        locality=definition.locality,
-        socket_path=definition.socket_path,
-        weights=definition.weights,
-        enable_tag_override=definition.enable_tag_override,
         proxy=replace(proxy, upstreams=tuple(map(typed, proxy.upstreams))) if proxy.upstreams else proxy,
         connect=definition.connect or ServiceConnect(),
     )

@@ -18,6 +18,7 @@ from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.msgpack import build
 
 RECORD_BYTES_MAX = 256 * 1024 * 1024
+FEED_BYTES = 64 * 1024
 BINARY = frozenset({"Hash", "IP"})
 TIMES = frozenset({"CreateTime", "ExpirationTime", "CreatedAt", "UpdatedAt", "NotBefore", "NotAfter", "RotatedOutAt"})
 TIME_VERSION = b"\x01"
@@ -90,7 +91,7 @@ class Census:
 def census(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix: str = "") -> Census:
     """Count the records; the header counts with the first one. With `key_depth` keys too. Raises DecodeError."""
     found = Census()
-    for kind, value, end in _records(stream):
+    for kind, value, end in records_of(stream):
         size = end - found.size
         found.size = end
         found.types.setdefault(NAMES.get(kind, f"Unknown({kind})"), Count()).add(size)
@@ -106,7 +107,7 @@ def census(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix:
 
 def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
     """(name of its type, JSON value) of each record, also of types that are not known. Raises DecodeError."""
-    for kind, value, _ in _records(stream):
+    for kind, value, _ in records_of(stream):
         try:
             if kind == CommandType.CONFIG_ENTRY:
                 document = render(build(ConfigEntryRequest, value))
@@ -137,19 +138,22 @@ def _plain(value: Any, name: str, binary: frozenset[str]) -> Any:
 def spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:
     """(type, value, offsets of its bytes) of the records of some types. Raises DecodeError."""
     begin = 0
-    for kind, value, end in _records(stream, header=True):
+    for kind, value, end in records_of(stream, header=True):
         if kind in kinds:
             yield kind, value, range(begin, end)
         begin = end
 
 
-def _records(stream: Iterable[bytes], *, header: bool = False) -> Iterator[tuple[int, Any, int]]:
-    """(type, value, offset of its end) of each record, with `header` also of that, as type -1."""
+def records_of(stream: Iterable[bytes], *, header: bool = False, cut_short: str = "") -> Iterator[tuple[int, Any, int]]:
+    """(type, value, offset of its end) of each record, with `header` also of that, as type -1. Raises DecodeError.
+
+    `cut_short` replaces Go's words for a stream that ends too early.
+    """
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=RECORD_BYTES_MAX)
     kind: int | None = -1
-    for piece in stream:
+    for part in (piece[at : at + FEED_BYTES] for piece in stream for at in range(0, len(piece), FEED_BYTES)):
         try:
-            unpacker.feed(piece)
+            unpacker.feed(part)
             while True:
                 if kind is None:
                     byte = unpacker.read_bytes(1)
@@ -165,4 +169,4 @@ def _records(stream: Iterable[bytes], *, header: bool = False) -> Iterator[tuple
         except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
             raise DecodeError(f"malformed snapshot: {type(error).__name__}: {error}"[:200]) from error
     if kind is not None:
-        raise DecodeError("EOF" if kind < 0 else "unexpected EOF")
+        raise DecodeError(cut_short or ("EOF" if kind < 0 else "unexpected EOF"))

@@ -12,7 +12,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.snapshot import _parse
 from pyconsul_agent.server.grpc_peering import SERVICE, peering_reads
 from pyconsul_agent.sim.env import WALL_START_NS
 from pyconsul_agent.state import losses
@@ -24,6 +23,7 @@ from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.go.hashstructure import of_value
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
 from pyconsul_agent.wire.raw_message import RawMessage
+from pyconsul_agent.wire.snapshot_records import records_of
 from tests.sim.test_cluster import run_example
 from tests.unit.state.test_fsm_snapshot import machine, written
 
@@ -52,7 +52,7 @@ def without_zeros(value, *left_out):
 
 
 def entries_in(stream, *left_out):
-    rows = [open_request(value) for kind, value in _parse([stream]) if kind == 22]
+    rows = [open_request(value) for kind, value, _ in records_of([stream]) if kind == 22]
     derived = (b"Protocol",)
     return [without_zeros(row, *left_out, *(derived if kind == "proxy-defaults" else ())) for kind, row in rows]
 

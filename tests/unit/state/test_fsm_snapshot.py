@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.fsm.snapshot import _parse
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info
+from pyconsul_agent.wire.snapshot_records import records_of
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "raft"
 SNAPSHOTS = ("snapA", "snapB", "snap_case_rename")
@@ -43,7 +43,7 @@ def unordered(value):
 
 
 def records(stream):
-    return sorted(repr((kind, unordered(value))) for kind, value in _parse([stream]))
+    return sorted(repr((kind, unordered(value))) for kind, value, _ in records_of([stream], header=True))
 
 
 @pytest.mark.parametrize("name", SNAPSHOTS[:2])
@@ -53,7 +53,7 @@ def test_a_real_snapshot_is_written_again_record_for_record(name):
 
 
 def test_records_come_in_the_order_of_a_real_server():
-    kinds = lambda stream: list(dict.fromkeys(kind for kind, _ in _parse([stream])))  # noqa: E731
+    kinds = lambda stream: list(dict.fromkeys(kind for kind, _, _ in records_of([stream])))  # noqa: E731
     assert kinds(written(machine(stream_of("snapA")))) == kinds(stream_of("snapA"))
 
 
@@ -78,7 +78,11 @@ def test_a_snapshot_with_two_spellings_of_a_node_loads_with_one():
 
 
 def test_restored_index_rows_are_those_of_the_snapshot():
-    rows = {value[b"Key"]: value[b"Value"] for kind, value in _parse([stream_of("snapA")]) if kind == CommandType.INDEX}
+    rows = {
+        value[b"Key"]: value[b"Value"]
+        for kind, value, _ in records_of([stream_of("snapA")])
+        if kind == CommandType.INDEX
+    }
     assert machine(stream_of("snapA")).store.tables.index.rows == rows
 
 

@@ -3,7 +3,6 @@
 import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.fsm.snapshot import _parse
 from pyconsul_agent.state import catalog, system, virtual_ip
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.watch import WatchSet
@@ -11,6 +10,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.wire.msgpack import pack
+from pyconsul_agent.wire.snapshot_records import records_of
 from tests.unit.state.test_fsm_snapshot import machine, written
 
 FEATURES = (system.VIRTUAL_IPS, system.GATEWAY_VIRTUAL_IPS)
@@ -63,7 +63,7 @@ class Follower:
         return {tag: (each.address, each.port) for tag, each in (tagged or {}).items()}
 
     def records(self, *kinds):
-        return [value for kind, value in _parse([written(self.fsm)]) if kind in kinds]
+        return [value for kind, value, _ in records_of([written(self.fsm)]) if kind in kinds]
 
 
 def test_without_system_metadata_a_snapshot_has_nothing_that_is_later():
