@@ -228,11 +228,11 @@ def test_intentions_and_entries_of_the_primary_hold_in_a_secondary():
 def test_a_secondary_asks_a_primary_of_an_earlier_release_only_for_the_kinds_that_it_has(monkeypatch):
     list_all, refused = ConfigEntries.list_all, []
 
-    async def as_earlier(self, request, *, who):
+    def as_earlier(self, request, store, watch):
         if later := [kind for kind in request.kinds or () if kind not in KINDS]:
             refused.append(later)
             raise RPCError(f"invalid config entry kind: {later[0]}")
-        return await list_all(self, request, who=who)
+        return list_all(self, request, store, watch)
 
     async def scenario(site):
         primary = await site.server(connect=ON)

@@ -11,10 +11,11 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_registration
-from pyconsul_agent.server.acl.view import NameView, View, on_frozen_view, on_view
+from pyconsul_agent.server.acl.view import NameView, View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered, node_id_problem, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Read
+from pyconsul_agent.server.seams import Proposer, Read
 from pyconsul_agent.state import catalog, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import ServiceRow, Store
@@ -126,7 +127,7 @@ def checked_registration(request: RegisterRequest) -> RegisterRequest:
     return replace(request, service=service, check=None, checks=done or request.checks)
 
 
-class Catalog:
+class Catalog(StoreFamily):
     """Reads from the local store, writes through the log."""
 
     def __init__(
@@ -138,29 +139,13 @@ class Catalog:
         datacenters: Callable[[], list[str]],
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:
+        super().__init__(store, blocking)
         self._gate = gate
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._near = near
         self._datacenters = datacenters
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.CATALOG_REGISTER, self.register, judges=True),
-            Endpoint(methods.CATALOG_DEREGISTER, self.deregister, judges=True),
-            Endpoint(methods.CATALOG_LIST_DATACENTERS, self.list_datacenters),
-            Endpoint(methods.CATALOG_LIST_NODES, self.list_nodes, judges=True),
-            Endpoint(methods.CATALOG_LIST_SERVICES, self.list_services, judges=True),
-            Endpoint(methods.CATALOG_SERVICE_LIST, self.service_list, judges=True),
-            Endpoint(methods.CATALOG_SERVICE_NODES, self.service_nodes, judges=True),
-            Endpoint(methods.CATALOG_NODE_SERVICES, self.node_services, judges=True),
-            Endpoint(methods.CATALOG_NODE_SERVICE_LIST, self.node_service_list, judges=True),
-            Endpoint(methods.CATALOG_GATEWAY_SERVICES, self.gateway_services, judges=True),
-            Endpoint(methods.CATALOG_VIRTUAL_IP, self.virtual_ip),
-        ]
-
+    @serves(methods.CATALOG_REGISTER)
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
         """Write a node with what comes with it."""
         request = checked_registration(as_presented(request, self._gate))
@@ -169,6 +154,7 @@ class Catalog:
         await propose(self._proposer, CommandType.REGISTER, request)
         return Empty()
 
+    @serves(methods.CATALOG_DEREGISTER)
     async def deregister(self, request: DeregisterRequest, *, who: ResolvedToken) -> Empty:
         """Delete a service, a check or a node; what is not there is fine."""
         if not request.node:
@@ -177,22 +163,23 @@ class Catalog:
         await propose(self._proposer, CommandType.DEREGISTER, request)
         return Empty()
 
+    @serves(methods.CATALOG_LIST_DATACENTERS)
     async def list_datacenters(self, request: DatacentersRequest) -> list[str]:
         """Known datacenters, the nearest first."""
         return self._datacenters()
 
-    def list_nodes(self, request: DCSpecificRequest, *, who: ResolvedToken) -> Read[IndexedNodes]:
+    @queries(methods.CATALOG_LIST_NODES, View)
+    def list_nodes(
+        self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> Steps[IndexedNodes]:
         """Nodes, by name or by distance."""
+        index, rows = catalog.list_nodes(store, watch, request.node_meta_filters)
+        if self._gate.presented.node_indexes:  # in such versions a node's services count as part of it
+            index = max(index, store.index(catalog.SERVICES))
+        rows = self._near.sort(request.source, rows, lambda node: node.node, who.authorizer)
+        return IndexedNodes(index=index, nodes=(yield from filtered(request.filter, Node, rows)))
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedNodes]:
-            index, rows = catalog.list_nodes(store, watch, request.node_meta_filters)
-            if self._gate.presented.node_indexes:  # in such versions a node's services count as part of it
-                index = max(index, store.index(catalog.SERVICES))
-            rows = self._near.sort(request.source, rows, lambda node: node.node, who.authorizer)
-            return IndexedNodes(index=index, nodes=(yield from filtered(request.filter, Node, rows)))
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
+    @serves(methods.CATALOG_LIST_SERVICES)
     def list_services(self, request: DCSpecificRequest, *, who: ResolvedToken) -> Read[IndexedServices]:
         """Service names with all their tags. compat: 1.10 ignores a filter here."""
         if request.filter and self._gate.presented.filters_service_names:
@@ -216,67 +203,59 @@ class Catalog:
 
         return self._blocking.run(request, on_frozen_view(self._store, rights, query))
 
-    def service_list(self, request: DCSpecificRequest, *, who: ResolvedToken) -> Read[IndexedServiceList]:
+    @queries(methods.CATALOG_SERVICE_LIST, NameView)
+    def service_list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedServiceList]:
         """Service names."""
+        index, names = yield from catalog.service_names(store, watch)
+        return IndexedServiceList(index=index, services=tuple(names) or None)
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedServiceList]:
-            index, names = yield from catalog.service_names(store, watch)
-            return IndexedServiceList(index=index, services=tuple(names) or None)
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query, NameView))
-
-    def service_nodes(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> Read[IndexedServiceNodes]:
+    @queries(methods.CATALOG_SERVICE_NODES, View)
+    def service_nodes(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> Steps[IndexedServiceNodes]:
         """Instances of a service, each joined with its node."""
         if not request.service_name and not request.service_address:
             raise RPCError("Must provide service name")
+        index, rows = yield from _instances(store, request, watch)
+        if request.merge_central_config:
+            index = merged_index(store, index)
+            rows = yield from mapped(rows, lambda row: replace(row, service=merged(store, watch, row.service)))
+        joined = yield from mapped(rows, partial(catalog.service_node, store))
+        joined = self._near.sort(request.source, joined, lambda row: row.node, who.authorizer)
+        return IndexedServiceNodes(
+            index=index, service_nodes=(yield from filtered(request.filter, ServiceNode, joined))
+        )
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedServiceNodes]:
-            index, rows = yield from _instances(store, request, watch)
-            if request.merge_central_config:
-                index = merged_index(store, index)
-                rows = yield from mapped(rows, lambda row: replace(row, service=merged(store, watch, row.service)))
-            joined = yield from mapped(rows, partial(catalog.service_node, store))
-            joined = self._near.sort(request.source, joined, lambda row: row.node, who.authorizer)
-            return IndexedServiceNodes(
-                index=index, service_nodes=(yield from filtered(request.filter, ServiceNode, joined))
-            )
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    def node_services(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> Read[IndexedNodeServices]:
+    @queries(methods.CATALOG_NODE_SERVICES, View)
+    def node_services(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeServices]:
         """A node with its services by ID."""
         if not request.node:
             raise RPCError("Must provide node")
         check_filter(request.filter, NodeService)
+        index, node, services = self._node(store, watch, request)
+        if node is None:
+            return IndexedNodeServices(index=index, node_services=None)
+        kept = (yield from filtered(request.filter, NodeService, services)) or ()
+        return IndexedNodeServices(
+            index=index, node_services=NodeServices(node=node, services={row.id: row for row in kept})
+        )
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedNodeServices]:
-            index, node, services = self._node(store, watch, request)
-            if node is None:
-                return IndexedNodeServices(index=index, node_services=None)
-            kept = (yield from filtered(request.filter, NodeService, services)) or ()
-            return IndexedNodeServices(
-                index=index, node_services=NodeServices(node=node, services={row.id: row for row in kept})
-            )
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    def node_service_list(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> Read[IndexedNodeServiceList]:
+    @queries(methods.CATALOG_NODE_SERVICE_LIST, View)
+    def node_service_list(
+        self, request: NodeSpecificRequest, store: Store, watch: WatchSet
+    ) -> Steps[IndexedNodeServiceList]:
         """A node with the list of its services."""
         if not request.node:
             raise RPCError("Must provide node")
         check_filter(request.filter, NodeService)
-
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedNodeServiceList]:
-            index, node, services = self._node(store, watch, request)
-            if node is None:
-                return IndexedNodeServiceList(index=index)
-            if request.merge_central_config:
-                index = merged_index(store, index)
-                services = [merged(store, watch, service) for service in services]
-            kept = yield from filtered(request.filter, NodeService, services)
-            return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
+        index, node, services = self._node(store, watch, request)
+        if node is None:
+            return IndexedNodeServiceList(index=index)
+        if request.merge_central_config:
+            index = merged_index(store, index)
+            services = [merged(store, watch, service) for service in services]
+        kept = yield from filtered(request.filter, NodeService, services)
+        return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
 
     def _node(
         self, store: Store, watch: WatchSet, request: NodeSpecificRequest
@@ -287,21 +266,21 @@ class Catalog:
             index = node_index.index_of(store, node, services, request.min_query_index) or index
         return index, node, services
 
+    @serves(methods.CATALOG_VIRTUAL_IP)
     async def virtual_ip(self, request: ServiceSpecificRequest) -> str:
         """The virtual IP of a service; empty if it has none."""
         return virtual_ip.address_of(self._store.tables, request.service_name)
 
-    def gateway_services(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> Read[IndexedGatewayServices]:
+    @queries(methods.CATALOG_GATEWAY_SERVICES, View)
+    def gateway_services(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
+    ) -> IndexedGatewayServices:
         """Services behind a gateway."""
         if not request.service_name:
             raise RPCError("Must provide service name")
-
-        def query(store: Store, watch: WatchSet) -> IndexedGatewayServices:
-            index, rows = catalog.gateway_services(store, watch, request.service_name)
-            none = () if self._gate.presented.complete_empty_answers else None
-            return IndexedGatewayServices(index=index, services=tuple(rows) or none)
-
-        return self._blocking.run(request, on_view(self._store, who.authorizer, query))
+        index, rows = catalog.gateway_services(store, watch, request.service_name)
+        none = () if self._gate.presented.complete_empty_answers else None
+        return IndexedGatewayServices(index=index, services=tuple(rows) or none)
 
 
 def _instances(store: Store, request: ServiceSpecificRequest, watch: WatchSet) -> Steps[tuple[int, list[ServiceRow]]]:

@@ -11,11 +11,12 @@ from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import writes_config_name
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.server.acl.view import EntryView, on_view
+from pyconsul_agent.server.acl.view import EntryView
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import filtered, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import config_entry, service_config
 from pyconsul_agent.state.config_rules import checked, normalized
 from pyconsul_agent.state.intention import in_config_entries
@@ -55,7 +56,7 @@ UPSERT, UPSERT_CAS, DELETE, DELETE_CAS = "upsert", "upsert-cas", "delete", "dele
 NOT_MIGRATED = "Intentions are read only while being upgraded to config entries"
 
 
-class ConfigEntries:
+class ConfigEntries(StoreFamily):
     """Reads from the local store, writes through the log."""
 
     def __init__(
@@ -69,23 +70,11 @@ class ConfigEntries:
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:
         """`prove` proves that this server leads, see `Consistency.prove`."""
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
         self._prove = prove
         self._gate = gate
         self._connect_enabled = connect_enabled
-
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.CONFIG_ENTRY_APPLY, self.apply, judges=True),
-            Endpoint(methods.CONFIG_ENTRY_DELETE, self.delete, judges=True),
-            Endpoint(methods.CONFIG_ENTRY_GET, self.get, judges=True),
-            Endpoint(methods.CONFIG_ENTRY_LIST, self.list, judges=True),
-            Endpoint(methods.CONFIG_ENTRY_LIST_ALL, self.list_all, judges=True),
-            Endpoint(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG, self.resolve_service_config),
-        ]
 
     def _entry(self, request: ConfigEntryRequest, who: ResolvedToken) -> ConfigEntry:
         """The entry of a write, if it may be written here. Raises RPCError."""
@@ -107,6 +96,7 @@ class ConfigEntries:
                 raise RPCError(NOT_MIGRATED)
         return request.entry
 
+    @serves(methods.CONFIG_ENTRY_APPLY)
     async def apply(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> bool:
         """Store an entry; with `upsert-cas` only over the ModifyIndex that it carries.
 
@@ -154,6 +144,7 @@ class ConfigEntries:
         await self._prove()
         return self._stored(entry)
 
+    @serves(methods.CONFIG_ENTRY_DELETE)
     async def delete(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> ConfigEntryDeleteResponse:
         """Delete an entry by kind and name; what is not there is fine."""
         entry = normalized(self._entry(request, who))
@@ -163,46 +154,36 @@ class ConfigEntries:
         result = await propose(self._proposer, CommandType.CONFIG_ENTRY, replace(request, entry=entry, op=op))
         return ConfigEntryDeleteResponse(deleted=result is True)
 
-    async def get(self, request: ConfigEntryQuery, *, who: ResolvedToken) -> ConfigEntryResponse:
+    @queries(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
+    def get(self, request: ConfigEntryQuery, store: Store, watch: WatchSet) -> ConfigEntryResponse:
         """One entry, or none."""
         _refuse_unknown(request.kind)
+        index, entry = config_entry.get(store, watch, request.kind, request.name)
+        return ConfigEntryResponse(index=index, entry=entry and self._hashed(entry))
 
-        def query(store: Store, watch: WatchSet) -> ConfigEntryResponse:
-            index, entry = config_entry.get(store, watch, request.kind, request.name)
-            return ConfigEntryResponse(index=index, entry=entry and self._hashed(entry))
-
-        return await self._blocking.run(
-            request, on_view(self._store, who.authorizer, query, EntryView), found=lambda reply: reply.entry is not None
-        )
-
-    async def list(self, request: ConfigEntryQuery, *, who: ResolvedToken) -> IndexedConfigEntries:
+    @queries(methods.CONFIG_ENTRY_LIST, EntryView)
+    def list(self, request: ConfigEntryQuery, store: Store, watch: WatchSet) -> IndexedConfigEntries:
         """Entries of a kind, of all kinds if none is named."""
         if request.kind:
             _refuse_unknown(request.kind)
         expression = request.filter if self._gate.presented.entry_filter else ""
         if expression and request.kind != SERVICE_DEFAULTS:
             raise RPCError(f"filtering not supported for config entry kind={request.kind}")
+        index, rows = config_entry.by_kind(store, watch, request.kind)
+        kept = whole(filtered(expression, ServiceConfigEntry, rows)) or ()
+        return IndexedConfigEntries(index=index, kind=request.kind, entries=tuple(self._hashed(row) for row in kept))
 
-        def query(store: Store, watch: WatchSet) -> IndexedConfigEntries:
-            index, rows = config_entry.by_kind(store, watch, request.kind)
-            kept = whole(filtered(expression, ServiceConfigEntry, rows)) or ()
-            return IndexedConfigEntries(
-                index=index, kind=request.kind, entries=tuple(self._hashed(row) for row in kept)
-            )
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query, EntryView))
-
-    async def list_all(self, request: ConfigEntryListAllRequest, *, who: ResolvedToken) -> IndexedGenericConfigEntries:
+    @queries(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
+    def list_all(
+        self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet
+    ) -> IndexedGenericConfigEntries:
         """Entries of several kinds, of those of 1.10 if none is named. An unknown kind has none."""
         wanted = frozenset(request.kinds or KINDS)
+        index, rows = config_entry.by_kind(store, watch, "")
+        kept = tuple(self._hashed(row) for row in rows if kind_of(row) in wanted)
+        return IndexedGenericConfigEntries(index=index, entries=kept)
 
-        def query(store: Store, watch: WatchSet) -> IndexedGenericConfigEntries:
-            index, rows = config_entry.by_kind(store, watch, "")
-            kept = tuple(self._hashed(row) for row in rows if kind_of(row) in wanted)
-            return IndexedGenericConfigEntries(index=index, entries=kept)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query, EntryView))
-
+    @serves(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
     async def resolve_service_config(self, request: ServiceConfigRequest) -> ServiceConfigResponse:
         """What applies to the proxy of a service."""
         return await self._blocking.run(request, lambda watch: service_config.resolve(self._store, watch, request))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.endpoints.family import StoreFamily, serves
 from pyconsul_agent.state import config_entry, connect_ca
 from pyconsul_agent.state.discovery_chain import Evaluation
 from pyconsul_agent.state.store import Store
@@ -44,19 +44,15 @@ def _enabled(ca: CADuty | None) -> CADuty:
     return ca
 
 
-class DiscoveryChains:
+class DiscoveryChains(StoreFamily):
     """Reads only."""
 
     def __init__(self, store: Store, blocking: Blocking, *, datacenter: str, ca: Callable[[], CADuty | None]) -> None:
-        self._store = store
-        self._blocking = blocking
+        super().__init__(store, blocking)
         self._datacenter = datacenter
         self._ca = ca
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [Endpoint(methods.DISCOVERY_CHAIN_GET, self.get)]
-
+    @serves(methods.DISCOVERY_CHAIN_GET)
     async def get(self, request: DiscoveryChainRequest) -> DiscoveryChainResponse:
         """The compiled chain of a service."""
         await _enabled(self._ca()).ensure()
@@ -86,24 +82,14 @@ class DiscoveryChains:
         return await self._blocking.run(request, query)
 
 
-class ConnectCA:
+class ConnectCA(StoreFamily):
     """`ca` gives None while Connect is off."""
 
     def __init__(self, store: Store, blocking: Blocking, *, ca: Callable[[], CADuty | None]) -> None:
-        self._store = store
-        self._blocking = blocking
+        super().__init__(store, blocking)
         self._ca = ca
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.CONNECT_CA_ROOTS, self.roots),
-            Endpoint(methods.CONNECT_CA_CONFIGURATION_GET, self.configuration),
-            Endpoint(methods.CONNECT_CA_CONFIGURATION_SET, self.set_configuration),
-            Endpoint(methods.CONNECT_CA_SIGN, self.sign, judges=True),
-            Endpoint(methods.CONNECT_CA_SIGN_INTERMEDIATE, self.sign_intermediate),
-        ]
-
+    @serves(methods.CONNECT_CA_ROOTS)
     async def roots(self, request: DCSpecificRequest) -> IndexedCARoots:
         """The roots, without their keys."""
         await _enabled(self._ca()).ensure()
@@ -120,6 +106,7 @@ class ConnectCA:
 
         return await self._blocking.run(request, query)
 
+    @serves(methods.CONNECT_CA_CONFIGURATION_GET)
     async def configuration(self, request: DCSpecificRequest) -> CAConfiguration:
         """The CA's configuration."""
         await _enabled(self._ca()).ensure()
@@ -128,17 +115,20 @@ class ConnectCA:
             raise RPCError(NO_CA_CONFIG)
         return config
 
+    @serves(methods.CONNECT_CA_CONFIGURATION_SET)
     async def set_configuration(self, request: CARequest) -> Empty:
         """Replace the configuration, which may rotate the root."""
         await _enabled(self._ca()).authority.configure(request.config or CAConfiguration())
         return Empty()
 
+    @serves(methods.CONNECT_CA_SIGN)
     async def sign(self, request: CASignRequest, *, who: ResolvedToken) -> IssuedCert:
         """A leaf certificate for a service or an agent that the caller may write."""
         ca = _enabled(self._ca())
         await ca.ensure()
         return await ca.signing.leaf(request.csr, who)
 
+    @serves(methods.CONNECT_CA_SIGN_INTERMEDIATE)
     async def sign_intermediate(self, request: CASignRequest) -> str:
         """The certificate of a secondary datacenter's CA."""
         ca = _enabled(self._ca())

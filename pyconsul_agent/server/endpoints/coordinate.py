@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.acl.view import on_view
+from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import coordinate
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -32,7 +32,7 @@ BATCHES_MAX = 5
 PERIOD_S = 5.0
 
 
-class Coordinates:
+class Coordinates(StoreFamily):
     """The last update of each node and segment waits for the next batch; what exceeds the batches is dropped."""
 
     def __init__(
@@ -43,22 +43,13 @@ class Coordinates:
         datacenters: Callable[[], list[DatacenterMap]],
         log: Log,
     ) -> None:
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
         self._datacenters = datacenters
         self._log = log
         self._pending: dict[tuple[str, str], Coordinate] = {}
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.COORDINATE_UPDATE, self.update),
-            Endpoint(methods.COORDINATE_LIST_DATACENTERS, self.list_datacenters),
-            Endpoint(methods.COORDINATE_LIST_NODES, self.list_nodes, judges=True),
-            Endpoint(methods.COORDINATE_NODE, self.node, judges=True),
-        ]
-
+    @serves(methods.COORDINATE_UPDATE)
     async def update(self, request: CoordinateUpdateRequest) -> Empty:
         """Take a node's coordinate; answered before it is written."""
         if not coordinate.is_valid(request.coord):
@@ -88,24 +79,19 @@ class Coordinates:
             if self._pending:
                 await self.flush()
 
+    @serves(methods.COORDINATE_LIST_DATACENTERS)
     async def list_datacenters(self, request: Empty) -> list[DatacenterMap]:
         """WAN coordinates of the servers of each datacenter."""
         return self._datacenters()
 
-    async def list_nodes(self, request: DCSpecificRequest, *, who: ResolvedToken) -> IndexedCoordinates:
+    @queries(methods.COORDINATE_LIST_NODES, View)
+    def list_nodes(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
         """Coordinates of all nodes."""
+        index, rows = coordinate.list_all(store, watch)
+        return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)
 
-        def query(store: Store, watch: WatchSet) -> IndexedCoordinates:
-            index, rows = coordinate.list_all(store, watch)
-            return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
-    async def node(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> IndexedCoordinates:
+    @queries(methods.COORDINATE_NODE, View)
+    def node(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
         """Coordinates of a node, one per segment."""
-
-        def query(store: Store, watch: WatchSet) -> IndexedCoordinates:
-            index, rows = coordinate.of_node(store, watch, request.node)
-            return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
+        index, rows = coordinate.of_node(store, watch, request.node)
+        return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)

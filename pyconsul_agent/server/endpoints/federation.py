@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.acl.view import on_view
+from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -25,23 +25,14 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 UPSERT, DELETE = "upsert", "delete"
 
 
-class FederationStates:
+class FederationStates(StoreFamily):
     """Reads from the local store, writes through the log."""
 
     def __init__(self, store: Store, proposer: Proposer, blocking: Blocking) -> None:
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.FEDERATION_STATE_APPLY, self.apply),
-            Endpoint(methods.FEDERATION_STATE_GET, self.get),
-            Endpoint(methods.FEDERATION_STATE_LIST, self.list),
-            Endpoint(methods.FEDERATION_STATE_LIST_MESH_GATEWAYS, self.list_mesh_gateways, judges=True),
-        ]
-
+    @serves(methods.FEDERATION_STATE_APPLY)
     async def apply(self, request: FederationStateRequest) -> bool:
         """Store or delete a datacenter's state."""
         if request.state is None or not request.state.datacenter:
@@ -52,32 +43,23 @@ class FederationStates:
             raise RPCError("invalid request: missing federation state UpdatedAt")
         return bool(await propose(self._proposer, CommandType.FEDERATION_STATE, request))
 
-    async def get(self, request: FederationStateQuery) -> FederationStateResponse:
+    @queries(methods.FEDERATION_STATE_GET, row="state")
+    def get(self, request: FederationStateQuery, store: Store, watch: WatchSet) -> FederationStateResponse:
         """One datacenter's state, or none."""
+        index, row = system.federation_state(store, watch, request.target_datacenter)
+        return FederationStateResponse(index=index, state=row)
 
-        def query(watch: WatchSet) -> FederationStateResponse:
-            index, row = system.federation_state(self._store, watch, request.target_datacenter)
-            return FederationStateResponse(index=index, state=row)
-
-        return await self._blocking.run(request, query, found=lambda reply: reply.state is not None)
-
-    async def list(self, request: DCSpecificRequest) -> IndexedFederationStates:
+    @queries(methods.FEDERATION_STATE_LIST)
+    def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedFederationStates:
         """The state of every datacenter."""
+        index, rows = system.federation_states(store, watch)
+        return IndexedFederationStates(index=index, states=tuple(rows))
 
-        def query(watch: WatchSet) -> IndexedFederationStates:
-            index, rows = system.federation_states(self._store, watch)
-            return IndexedFederationStates(index=index, states=tuple(rows))
-
-        return await self._blocking.run(request, query)
-
-    async def list_mesh_gateways(
-        self, request: DCSpecificRequest, *, who: ResolvedToken
+    @queries(methods.FEDERATION_STATE_LIST_MESH_GATEWAYS, View)
+    def list_mesh_gateways(
+        self, request: DCSpecificRequest, store: Store, watch: WatchSet
     ) -> DatacenterIndexedCheckServiceNodes:
         """Mesh gateways by datacenter, of those that have any."""
-
-        def query(store: Store, watch: WatchSet) -> DatacenterIndexedCheckServiceNodes:
-            index, rows = system.federation_states(store, watch)
-            nodes = {row.datacenter: row.mesh_gateways for row in rows if row.mesh_gateways}
-            return DatacenterIndexedCheckServiceNodes(index=index, datacenter_nodes=nodes)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
+        index, rows = system.federation_states(store, watch)
+        nodes = {row.datacenter: row.mesh_gateways for row in rows if row.mesh_gateways}
+        return DatacenterIndexedCheckServiceNodes(index=index, datacenter_nodes=nodes)

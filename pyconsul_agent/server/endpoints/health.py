@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.acl.view import on_frozen_view
+from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import wanted_tags
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries
 from pyconsul_agent.server.endpoints.shared import Near, filtered
-from pyconsul_agent.server.seams import Endpoint, Read
 from pyconsul_agent.state import health
 from pyconsul_agent.state.catalog import connect_index, has_tags, matches_meta
 from pyconsul_agent.state.merged_config import merged, merged_index
@@ -36,22 +36,12 @@ HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
 """By `HealthFilterType`: what every check of an instance must be. 0 is no filter."""
 
 
-class Health:
+class Health(StoreFamily):
     """Reads only."""
 
     def __init__(self, store: Store, blocking: Blocking, near: Near) -> None:
-        self._store = store
-        self._blocking = blocking
+        super().__init__(store, blocking)
         self._near = near
-
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.HEALTH_CHECKS_IN_STATE, self.checks_in_state, judges=True),
-            Endpoint(methods.HEALTH_NODE_CHECKS, self.node_checks, judges=True),
-            Endpoint(methods.HEALTH_SERVICE_CHECKS, self.service_checks, judges=True),
-            Endpoint(methods.HEALTH_SERVICE_NODES, self.service_nodes, judges=True),
-        ]
 
     def _checks(
         self, index: int, rows: list[HealthCheck], source: QuerySource, text: str, who: ResolvedToken
@@ -59,57 +49,53 @@ class Health:
         rows = self._near.sort(source, rows, lambda check: check.node, who.authorizer)
         return IndexedHealthChecks(index=index, health_checks=(yield from filtered(text, HealthCheck, rows)))
 
-    def checks_in_state(self, request: ChecksInStateRequest, *, who: ResolvedToken) -> Read[IndexedHealthChecks]:
+    @queries(methods.HEALTH_CHECKS_IN_STATE, View)
+    def checks_in_state(
+        self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> Steps[IndexedHealthChecks]:
         """Checks with a status, or `any`."""
+        index, rows = yield from health.in_state(store, watch, request.state, request.node_meta_filters)
+        return (yield from self._checks(index, rows, request.source, request.filter, who))
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedHealthChecks]:
-            index, rows = yield from health.in_state(store, watch, request.state, request.node_meta_filters)
-            return (yield from self._checks(index, rows, request.source, request.filter, who))
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    def node_checks(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> Read[IndexedHealthChecks]:
+    @queries(methods.HEALTH_NODE_CHECKS, View)
+    def node_checks(
+        self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> Steps[IndexedHealthChecks]:
         """Checks of a node, unknown ones included."""
+        index, rows = health.of_node(store, watch, request.node)
+        return (yield from self._checks(index, rows, QuerySource(), request.filter, who))
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedHealthChecks]:
-            index, rows = health.of_node(store, watch, request.node)
-            return (yield from self._checks(index, rows, QuerySource(), request.filter, who))
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    def service_checks(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> Read[IndexedHealthChecks]:
+    @queries(methods.HEALTH_SERVICE_CHECKS, View)
+    def service_checks(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> Steps[IndexedHealthChecks]:
         """Checks of the instances of a service."""
         if request.tag_filter:
             raise RPCError("Tag filtering is not supported")
+        index, rows = yield from health.of_service(store, watch, request.service_name, request.node_meta_filters)
+        return (yield from self._checks(index, rows, request.source, request.filter, who))
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedHealthChecks]:
-            index, rows = yield from health.of_service(store, watch, request.service_name, request.node_meta_filters)
-            return (yield from self._checks(index, rows, request.source, request.filter, who))
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    def service_nodes(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> Read[IndexedCheckServiceNodes]:
+    @queries(methods.HEALTH_SERVICE_NODES, View)
+    def service_nodes(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> Steps[IndexedCheckServiceNodes]:
         """Instances with node and checks; whether they pass is for the caller to judge, unless it asks."""
         if not request.service_name:
             raise RPCError("Must provide service name")
         if request.health_filter_type and request.health_filter_type not in HEALTH_FILTERS:
             raise RPCError(f"unknown HealthFilterType {request.health_filter_type}")
-
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedCheckServiceNodes]:
-            index, rows = yield from self._instances(store, request, watch)
-            if healthy := HEALTH_FILTERS.get(request.health_filter_type):
-                rows = yield from selected(rows, lambda row: all(healthy(check.status) for check in row.checks or ()))
-            if request.merge_central_config:
-                index = merged_index(store, index)
-                rows = yield from mapped(
-                    rows, lambda row: replace(row, service=row.service and merged(store, watch, row.service))
-                )
-            rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", who.authorizer)
-            return IndexedCheckServiceNodes(
-                index=index, nodes=(yield from filtered(request.filter, CheckServiceNode, rows))
+        index, rows = yield from self._instances(store, request, watch)
+        if healthy := HEALTH_FILTERS.get(request.health_filter_type):
+            rows = yield from selected(rows, lambda row: all(healthy(check.status) for check in row.checks or ()))
+        if request.merge_central_config:
+            index = merged_index(store, index)
+            rows = yield from mapped(
+                rows, lambda row: replace(row, service=row.service and merged(store, watch, row.service))
             )
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
+        rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", who.authorizer)
+        return IndexedCheckServiceNodes(
+            index=index, nodes=(yield from filtered(request.filter, CheckServiceNode, rows))
+        )
 
     def _instances(
         self, store: Store, request: ServiceSpecificRequest, watch: WatchSet

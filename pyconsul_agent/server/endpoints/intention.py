@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import allow
@@ -15,6 +14,7 @@ from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED, UPSERT_CAS
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import filtered, propose
 from pyconsul_agent.server.seams import Endpoint, Proposer
 from pyconsul_agent.state import config_entry, intention
@@ -44,7 +44,7 @@ from pyconsul_agent.structs.intention_requests import (
     IntentionQueryRequest,
     IntentionRequest,
 )
-from pyconsul_agent.structs.methods import Method, Where
+from pyconsul_agent.structs.methods import Where
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
@@ -53,7 +53,7 @@ NOT_FOUND = "Intention not found"
 CONFIG_ORIGIN, LEGACY_ORIGIN = "config", "legacy"
 
 
-class Intentions:
+class Intentions(StoreFamily):
     """Reads from the local store, writes through the log. `wall_ns` is the time in nanoseconds since 1970."""
 
     def __init__(
@@ -70,11 +70,10 @@ class Intentions:
         follows_state: bool = False,
     ) -> None:
         """`default_allow`: what holds between services that no intention names."""
+        super().__init__(store, blocking)
         self._default_allow = default_allow
         self._gate = gate
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._uuid = uuid
         self._wall_ns = wall_ns
         self._connect_enabled = connect_enabled
@@ -82,21 +81,10 @@ class Intentions:
 
     def endpoints(self) -> list[Endpoint]:
         """The methods of this service. With connect off every server refuses reads by itself, as there."""
-        reads: dict[Method[Any, Any], Callable[..., Awaitable[Any]]] = {
-            methods.INTENTION_GET: self.get,
-            methods.INTENTION_LIST: self.list,
-            methods.INTENTION_MATCH: self.match,
-            methods.INTENTION_CHECK: self.check,
-        }
         where = Where.FORWARD if self._may_be_on else Where.LOCAL
         return [
-            Endpoint(methods.INTENTION_APPLY, self.apply, judges=True),
-            *(
-                Endpoint(
-                    replace(method, where=where), run, judges=method in (methods.INTENTION_GET, methods.INTENTION_LIST)
-                )
-                for method, run in reads.items()
-            ),
+            each if each.method.write else replace(each, method=replace(each.method, where=where))
+            for each in super().endpoints()
         ]
 
     def _refuse_disabled(self) -> None:
@@ -105,44 +93,40 @@ class Intentions:
 
     # --- reads ----------------------------------------------------------------------------------------------------
 
-    async def get(self, request: IntentionQueryRequest, *, who: ResolvedToken) -> IndexedIntentions:
+    @queries(methods.INTENTION_GET)
+    def get(
+        self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedIntentions:
         """One intention by ID or by its two names."""
         self._refuse_disabled()
         exact = request.exact
         if exact is not None:
             # Before it is looked for: whether it exists is told only to those who may read it.
             _allow_read(who, exact.source_name, exact.destination_name)
+        if exact is not None:
+            index, row = intention.get_exact(store, watch, exact.source_name, exact.destination_name, exact.source_peer)
+        else:
+            index, row = intention.get(store, watch, request.intention_id)
+        if row is None:
+            raise RPCError(NOT_FOUND)
+        _allow_read(who, row.source_name, row.destination_name)
+        return IndexedIntentions(index=index, intentions=(row,))
 
-        def query(watch: WatchSet) -> IndexedIntentions:
-            if exact is not None:
-                index, row = intention.get_exact(
-                    self._store, watch, exact.source_name, exact.destination_name, exact.source_peer
-                )
-            else:
-                index, row = intention.get(self._store, watch, request.intention_id)
-            if row is None:
-                raise RPCError(NOT_FOUND)
-            _allow_read(who, row.source_name, row.destination_name)
-            return IndexedIntentions(index=index, intentions=(row,))
-
-        return await self._blocking.run(request, query)
-
-    async def list(self, request: IntentionListRequest, *, who: ResolvedToken) -> IndexedIntentions:
+    @queries(methods.INTENTION_LIST)
+    def list(
+        self, request: IntentionListRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedIntentions:
         """Every intention, those of higher precedence first."""
         self._refuse_disabled()
-
-        def query(watch: WatchSet) -> IndexedIntentions:
-            index, rows, has_hidden = self._visible(watch, who.authorizer)
-            moved = intention.in_config_entries(self._store.tables)
-            kept = whole(filtered(request.filter, Intention, rows))
-            return IndexedIntentions(
-                index=index,
-                intentions=kept or (),
-                data_origin=CONFIG_ORIGIN if moved else LEGACY_ORIGIN,
-                results_filtered_by_acls=has_hidden,
-            )
-
-        return await self._blocking.run(request, query)
+        index, rows, has_hidden = self._visible(watch, who.authorizer)
+        moved = intention.in_config_entries(store.tables)
+        kept = whole(filtered(request.filter, Intention, rows))
+        return IndexedIntentions(
+            index=index,
+            intentions=kept or (),
+            data_origin=CONFIG_ORIGIN if moved else LEGACY_ORIGIN,
+            results_filtered_by_acls=has_hidden,
+        )
 
     def _visible(self, watch: WatchSet, rights: Authorizer) -> tuple[int, Sequence[Intention], bool]:
         """Index, the intentions that may be read, and whether there are others. They are parts of rows, not rows."""
@@ -152,22 +136,20 @@ class Intentions:
         seen = [row for row in rows if sees_intention(rights, row)]
         return index, seen, len(seen) < len(rows)
 
-    async def match(self, request: IntentionQueryRequest) -> IndexedIntentionMatches:
+    @queries(methods.INTENTION_MATCH)
+    def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
         """What applies to each of several sources or destinations."""
         self._refuse_disabled()
         asked = request.match
         if asked is None:
             raise RPCError("Match must be specified on args")
+        index, found = 0, []
+        for entry in asked.entries or ():
+            index, rows = intention.match(store, watch, entry.name, by_source=asked.type == "source")
+            found.append(tuple(enforced(rows) if entry.partition is None else rows) or None)
+        return IndexedIntentionMatches(index=index, matches=tuple(found))
 
-        def query(watch: WatchSet) -> IndexedIntentionMatches:
-            index, found = 0, []
-            for entry in asked.entries or ():
-                index, rows = intention.match(self._store, watch, entry.name, by_source=asked.type == "source")
-                found.append(tuple(enforced(rows) if entry.partition is None else rows) or None)
-            return IndexedIntentionMatches(index=index, matches=tuple(found))
-
-        return await self._blocking.run(request, query)
-
+    @serves(methods.INTENTION_CHECK)
     async def check(self, request: IntentionQueryRequest) -> IntentionQueryCheckResponse:
         """Whether a source may connect to a destination; without a rule the default policy of ACLs counts."""
         self._refuse_disabled()
@@ -184,6 +166,7 @@ class Intentions:
 
     # --- writes ---------------------------------------------------------------------------------------------------
 
+    @serves(methods.INTENTION_APPLY)
     async def apply(self, request: IntentionRequest, *, who: ResolvedToken) -> str:
         """Change one intention; returns the ID of one that was created."""
         self._refuse_disabled()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, multi_error
-from pyconsul_agent.server.acl.view import on_frozen_view, on_view
+from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import filtered
-from pyconsul_agent.server.seams import Endpoint
 from pyconsul_agent.state import catalog, health
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -34,26 +33,14 @@ from pyconsul_agent.structs.usage import CatalogSummary
 EVENT_PREFIX = "consul:event:"
 
 
-class Internal:
+class Internal(StoreFamily):
     """`user_event(name, payload)` gossips a serf event; it raises ValueError when that is too large."""
 
     def __init__(self, store: Store, blocking: Blocking, user_event: Callable[[str, bytes], None]) -> None:
-        self._store = store
-        self._blocking = blocking
+        super().__init__(store, blocking)
         self._user_event = user_event
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.INTERNAL_EVENT_FIRE, self.event_fire),
-            Endpoint(methods.INTERNAL_CATALOG_OVERVIEW, self.catalog_overview),
-            Endpoint(methods.INTERNAL_SERVICE_GATEWAYS, self.service_gateways, judges=True),
-            Endpoint(methods.INTERNAL_NODE_INFO, self.node_info, judges=True),
-            Endpoint(methods.INTERNAL_NODE_DUMP, self.node_dump, judges=True),
-            Endpoint(methods.INTERNAL_SERVICE_DUMP, self.service_dump, judges=True),
-            Endpoint(methods.INTERNAL_GATEWAY_SERVICE_DUMP, self.gateway_service_dump, judges=True),
-        ]
-
+    @serves(methods.INTERNAL_EVENT_FIRE)
     async def event_fire(self, request: EventFireRequest) -> EventFireResponse:
         """Gossip a user event as the agent has put it together."""
         try:
@@ -62,71 +49,61 @@ class Internal:
             raise RPCError(multi_error([f'error broadcasting event to segment "": {error}'])) from error
         return self._blocking.finish(EventFireResponse())
 
-    async def node_info(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> IndexedNodeDump:
+    @queries(methods.INTERNAL_NODE_INFO, View)
+    def node_info(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedNodeDump:
         """One node with services and checks."""
+        index, rows = health.node_info(store, watch, request.node)
+        return IndexedNodeDump(index=index, dump=tuple(rows) or None)
 
-        def query(store: Store, watch: WatchSet) -> IndexedNodeDump:
-            index, rows = health.node_info(store, watch, request.node)
-            return IndexedNodeDump(index=index, dump=tuple(rows) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
-    async def node_dump(self, request: DCSpecificRequest, *, who: ResolvedToken) -> IndexedNodeDump:
+    @queries(methods.INTERNAL_NODE_DUMP, View)
+    def node_dump(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeDump]:
         """Every node with services and checks."""
+        index, rows = yield from health.node_dump(store, watch)
+        return IndexedNodeDump(index=index, dump=(yield from filtered(request.filter, NodeInfo, rows)))
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedNodeDump]:
-            index, rows = yield from health.node_dump(store, watch)
-            return IndexedNodeDump(index=index, dump=(yield from filtered(request.filter, NodeInfo, rows)))
-
-        return await self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    async def service_dump(self, request: ServiceDumpRequest, *, who: ResolvedToken) -> IndexedNodesWithGateways:
+    @queries(methods.INTERNAL_SERVICE_DUMP, View)
+    def service_dump(
+        self, request: ServiceDumpRequest, store: Store, watch: WatchSet
+    ) -> Steps[IndexedNodesWithGateways]:
         """Every instance with node and checks, or those of a kind."""
         kind = request.service_kind if request.use_service_kind else None
+        index, rows = yield from health.service_dump(store, watch, kind)
+        mapped, gateways = catalog.gateway_services(store, watch, "")
+        return IndexedNodesWithGateways(
+            index=max(index, mapped),
+            nodes=(yield from filtered(request.filter, CheckServiceNode, rows)),
+            gateways=tuple(gateways) or None,
+        )
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedNodesWithGateways]:
-            index, rows = yield from health.service_dump(store, watch, kind)
-            mapped, gateways = catalog.gateway_services(store, watch, "")
-            return IndexedNodesWithGateways(
-                index=max(index, mapped),
-                nodes=(yield from filtered(request.filter, CheckServiceNode, rows)),
-                gateways=tuple(gateways) or None,
-            )
-
-        return await self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    async def gateway_service_dump(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> IndexedServiceDump:
+    @queries(methods.INTERNAL_GATEWAY_SERVICE_DUMP, View)
+    def gateway_service_dump(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
+    ) -> IndexedServiceDump:
         """Services behind a gateway, with their instances as far as there are any."""
         if not request.service_name:
             raise RPCError("Must provide gateway name")
+        index, mappings = catalog.gateway_services(store, watch, request.service_name)
+        dump: list[ServiceInfo] = []
+        for mapping in mappings:
+            own, rows = health.service_nodes(store, watch, mapping.service.name)
+            index = max(index, own)
+            dump += [
+                ServiceInfo(node=row.node, service=row.service, checks=row.checks, gateway_service=mapping)
+                for row in rows
+            ] or [ServiceInfo(gateway_service=mapping)]
+        return IndexedServiceDump(index=index, dump=tuple(dump) or None)
 
-        def query(store: Store, watch: WatchSet) -> IndexedServiceDump:
-            index, mappings = catalog.gateway_services(store, watch, request.service_name)
-            dump: list[ServiceInfo] = []
-            for mapping in mappings:
-                own, rows = health.service_nodes(store, watch, mapping.service.name)
-                index = max(index, own)
-                dump += [
-                    ServiceInfo(node=row.node, service=row.service, checks=row.checks, gateway_service=mapping)
-                    for row in rows
-                ] or [ServiceInfo(gateway_service=mapping)]
-            return IndexedServiceDump(index=index, dump=tuple(dump) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
-    async def service_gateways(
-        self, request: ServiceSpecificRequest, *, who: ResolvedToken
+    @queries(methods.INTERNAL_SERVICE_GATEWAYS, View)
+    def service_gateways(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedCheckServiceNodes:
         """The instances of the gateways of one kind that stand before a service."""
         if not request.service_name:
             raise RPCError("Must provide gateway name")
+        index, rows = health.gateway_nodes(store, watch, request.service_name, request.service_kind)
+        return IndexedCheckServiceNodes(index=index, nodes=tuple(rows) or None)
 
-        def query(store: Store, watch: WatchSet) -> IndexedCheckServiceNodes:
-            index, rows = health.gateway_nodes(store, watch, request.service_name, request.service_kind)
-            return IndexedCheckServiceNodes(index=index, nodes=tuple(rows) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
+    @serves(methods.INTERNAL_CATALOG_OVERVIEW)
     async def catalog_overview(self, request: DCSpecificRequest) -> CatalogSummary:
         """How many nodes, instances and checks have each status. Consul's agents ask it for their web interface."""
         from pyconsul_agent.state.overview import overview

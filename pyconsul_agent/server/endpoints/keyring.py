@@ -11,7 +11,7 @@ from typing import Protocol
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.serf.keys import KeyOutcome
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringRequest, KeyringResponses
@@ -27,7 +27,7 @@ class KeyPool(Protocol):
     async def key_operation(self, operation: str, key: bytes = b"", *, relay_factor: int = 0) -> KeyOutcome: ...
 
 
-class Keyrings:
+class Keyrings(Family):
     """`wan` None: no WAN pool. `elsewhere(datacenter, method, body)` asks a server of another datacenter."""
 
     def __init__(
@@ -47,10 +47,7 @@ class Keyrings:
         self._datacenters = datacenters
         self._elsewhere = elsewhere
 
-    def endpoints(self) -> list[Endpoint]:
-        """The method."""
-        return [Endpoint(methods.INTERNAL_KEYRING_OPERATION, self.operate, judges=True)]
-
+    @serves(methods.INTERNAL_KEYRING_OPERATION)
     async def operate(self, request: KeyringRequest, *, who: ResolvedToken) -> KeyringResponses:
         """Carry the operation out in every pool that it is for. What members say against it is in the responses."""
         reads = request.operation == "list"

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.recorder import Recorder
 
 
-class RecordedMetrics:
+class RecordedMetrics(Family):
     """Reads only."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [Endpoint(methods.INTERNAL_METRICS_HISTORY, self.history)]
-
+    @serves(methods.INTERNAL_METRICS_HISTORY)
     async def history(self, request: DCSpecificRequest) -> MetricsHistory:
         """The points of this server."""
         return self._recorder.history()

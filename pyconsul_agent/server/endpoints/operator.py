@@ -7,9 +7,10 @@ from dataclasses import replace
 
 from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import Family, StoreFamily, serves
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.standing import Standing, health_reply, state_reply
-from pyconsul_agent.server.seams import Endpoint, Leadership, Membership, MemberView, Proposer
+from pyconsul_agent.server.seams import Leadership, Membership, MemberView, Proposer
 from pyconsul_agent.state import system
 from pyconsul_agent.state.catalog import list_nodes
 from pyconsul_agent.state.store import Store
@@ -36,26 +37,17 @@ from pyconsul_agent.version import REFERENCE, Presented
 UNKNOWN_NODE = "(unknown)"
 
 
-class AutopilotOperator:
+class AutopilotOperator(StoreFamily):
     """Autopilot's configuration, a single replicated row, and its judgment of the servers."""
 
     def __init__(
         self, store: Store, proposer: Proposer, blocking: Blocking, standings: Callable[[], Mapping[str, Standing]]
     ) -> None:
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
         self._standings = standings
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, self.get_configuration),
-            Endpoint(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, self.set_configuration),
-            Endpoint(methods.OPERATOR_SERVER_HEALTH, self.server_health),
-            Endpoint(methods.OPERATOR_AUTOPILOT_STATE, self.state),
-        ]
-
+    @serves(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> AutopilotConfig:
         """The stored configuration."""
         _, config = system.autopilot_config(self._store, WatchSet())
@@ -63,14 +55,17 @@ class AutopilotOperator:
             raise RPCError("autopilot config not initialized yet")
         return config
 
+    @serves(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION)
     async def set_configuration(self, request: AutopilotSetConfigRequest) -> bool:
         """Store a configuration; the reply tells whether a conditional one was stored, False for the others."""
         return await propose(self._proposer, CommandType.AUTOPILOT, request, prefix="raft apply failed: ") is True
 
+    @serves(methods.OPERATOR_SERVER_HEALTH)
     async def server_health(self, request: DCSpecificRequest) -> AutopilotHealthReply:
         """Each server's health. The dispatcher sees to it that a proven leader is asked, as only leaders judge."""
         return health_reply(self._standings())
 
+    @serves(methods.OPERATOR_AUTOPILOT_STATE)
     async def state(self, request: DCSpecificRequest) -> AutopilotState:
         """All that autopilot knows; as `server_health`."""
         return self._with_meta(state_reply(self._standings()))
@@ -85,7 +80,7 @@ class AutopilotOperator:
         return replace(state, servers=servers or None)
 
 
-class RaftOperator:
+class RaftOperator(Family):
     """The servers of the cluster, to look at, to remove and to make the leader."""
 
     def __init__(
@@ -102,15 +97,7 @@ class RaftOperator:
         self._standings = standings
         self._presented = presented
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.OPERATOR_RAFT_GET_CONFIGURATION, self.get_configuration),
-            Endpoint(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS, self.remove_by_address),
-            Endpoint(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, self.remove_by_id),
-            Endpoint(methods.OPERATOR_RAFT_TRANSFER_LEADER, self.transfer_leader),
-        ]
-
+    @serves(methods.OPERATOR_RAFT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:
         """The servers with their names; the index is 0, as raft 1.3 does not tell it."""
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
@@ -135,6 +122,7 @@ class RaftOperator:
         configuration, _ = self._membership.configuration()
         return tuple(configuration.servers or ())
 
+    @serves(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS)
     async def remove_by_address(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove the server with that address."""
         for server in self._servers():
@@ -142,6 +130,7 @@ class RaftOperator:
                 return await self._remove(server)
         raise RPCError(f'address "{request.address}" was not found in the Raft configuration')
 
+    @serves(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID)
     async def remove_by_id(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove the server with that ID."""
         for server in self._servers():
@@ -149,6 +138,7 @@ class RaftOperator:
                 return await self._remove(server)
         raise RPCError(f'id "{request.id}" was not found in the Raft configuration')
 
+    @serves(methods.OPERATOR_RAFT_TRANSFER_LEADER)
     async def transfer_leader(self, request: TransferLeaderRequest) -> Empty:
         """Hand leadership to another voter; answered once this server has stepped down."""
         voters = [server.id for server in self._servers() if server.suffrage == Suffrage.VOTER]

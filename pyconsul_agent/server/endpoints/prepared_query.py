@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import allow
@@ -14,15 +14,17 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.query import template
-from pyconsul_agent.server.acl.view import on_frozen_view, on_view, view_of
+from pyconsul_agent.server.acl.view import View, on_frozen_view, view_of
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Remote
+from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import health, prepared_query
 from pyconsul_agent.state.kv import find_session
 from pyconsul_agent.state.store import Store, is_template, row_id, uuid_key
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.prepared_query import PreparedQuery, QueryDatacenterOptions, ServiceQuery
@@ -120,7 +122,7 @@ def is_wanted(row: CheckServiceNode, query: ServiceQuery) -> bool:
     )
 
 
-class PreparedQueries:
+class PreparedQueries(StoreFamily):
     """`others` are the datacenters besides this one, the nearest first."""
 
     def __init__(
@@ -139,11 +141,10 @@ class PreparedQueries:
         log: Log,
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:
+        super().__init__(store, blocking)
         self._gate = gate
         self._tokens = tokens
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._near = near
         self._datacenter = datacenter
         self._draw = draw
@@ -152,17 +153,7 @@ class PreparedQueries:
         self._remote = remote
         self._log = log
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.PREPARED_QUERY_APPLY, self.apply, judges=True),
-            Endpoint(methods.PREPARED_QUERY_GET, self.get, judges=True),
-            Endpoint(methods.PREPARED_QUERY_LIST, self.list, judges=True),
-            Endpoint(methods.PREPARED_QUERY_EXECUTE, self.execute),
-            Endpoint(methods.PREPARED_QUERY_EXECUTE_REMOTE, self.execute_remote),
-            Endpoint(methods.PREPARED_QUERY_EXPLAIN, self.explain, judges=True),
-        ]
-
+    @serves(methods.PREPARED_QUERY_APPLY)
     async def apply(self, request: PreparedQueryRequest, *, who: ResolvedToken) -> str:
         """Create, update or delete; the reply is the ID."""
         query, existing = request.query or PreparedQuery(), None
@@ -204,27 +195,24 @@ class PreparedQueries:
             rights.sessions.highest >= WRITE if session is None else rights.session_write(session.node), "session:write"
         )
 
-    async def get(self, request: PreparedQuerySpecificRequest, *, who: ResolvedToken) -> IndexedPreparedQueries:
+    @queries(methods.PREPARED_QUERY_GET)
+    def get(
+        self, request: PreparedQuerySpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedPreparedQueries:
         """One query. Raises `Query not found`."""
+        index, row = self._lookup(watch, request.query_id)
+        if row is None:
+            raise RPCError("Query not found")
+        allow(not _has_name(row) or who.authorizer.query_read(row.name))
+        return IndexedPreparedQueries(index=index, queries=(row,))
 
-        def query(watch: WatchSet) -> IndexedPreparedQueries:
-            index, row = self._lookup(watch, request.query_id)
-            if row is None:
-                raise RPCError("Query not found")
-            allow(not _has_name(row) or who.authorizer.query_read(row.name))
-            return IndexedPreparedQueries(index=index, queries=(row,))
-
-        return await self._blocking.run(request, query)
-
-    async def list(self, request: DCSpecificRequest, *, who: ResolvedToken) -> IndexedPreparedQueries:
+    @queries(methods.PREPARED_QUERY_LIST, View)
+    def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPreparedQueries:
         """All queries."""
+        index, rows = prepared_query.list_all(store, watch)
+        return IndexedPreparedQueries(index=index, queries=tuple(rows) or None)
 
-        def query(store: Store, watch: WatchSet) -> IndexedPreparedQueries:
-            index, rows = prepared_query.list_all(store, watch)
-            return IndexedPreparedQueries(index=index, queries=tuple(rows) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
+    @serves(methods.PREPARED_QUERY_EXECUTE)
     async def execute(self, request: PreparedQueryExecuteRequest) -> PreparedQueryExecuteResponse:
         """Instances that the query wants, shuffled or by distance; those of another datacenter if here are none."""
         found = self._resolve(request)
@@ -234,6 +222,7 @@ class PreparedQueries:
         reply = self._blocking.finish(self._reply(found, rows))
         return reply if rows else await self._failover(found, request, reply)
 
+    @serves(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
         """The same for a query that another datacenter has sent along: shuffled, and never passed on."""
         rights = await self._rights(request.query, request)
@@ -241,6 +230,7 @@ class PreparedQueries:
         rows = rows[: request.limit] if request.limit > 0 else rows
         return self._blocking.finish(self._reply(request.query, rows))
 
+    @serves(methods.PREPARED_QUERY_EXPLAIN)
     async def explain(
         self, request: PreparedQueryExecuteRequest, *, who: ResolvedToken
     ) -> PreparedQueryExplainResponse:
@@ -324,10 +314,7 @@ class PreparedQueries:
         tried = 0
         for datacenter in candidates(found.service.failover, self._others()):
             tried += 1
-            options = {name: getattr(request, name) for name in _OPTIONS}
-            asked = PreparedQueryExecuteRemoteRequest(
-                datacenter=datacenter, query=found, limit=request.limit, connect=request.connect, **options
-            )
+            asked = converted(request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found)
             try:
                 reply = await self._remote(methods.PREPARED_QUERY_EXECUTE_REMOTE, asked)
             except RPCError as error:
@@ -339,9 +326,6 @@ class PreparedQueries:
             if reply.nodes:
                 break
         return replace(reply, failovers=tried)
-
-
-_OPTIONS = tuple(field.name for field in fields(QueryOptions))
 
 
 def _has_name(query: PreparedQuery) -> bool:

@@ -8,11 +8,12 @@ from dataclasses import replace
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.acl.view import on_view
+from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.kv import find_session
 from pyconsul_agent.state.store import Store
@@ -55,7 +56,7 @@ def checked_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> Se
     return replace(session, behavior=session.behavior or sessions.RELEASE)
 
 
-class Sessions:
+class Sessions(StoreFamily):
     """Reads from the local store, writes through the log; keeps the leader's timers up to date."""
 
     def __init__(
@@ -72,26 +73,16 @@ class Sessions:
         prove: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`introduce` has a node registered that the leader has not come to yet. `prove` is `Consistency.prove`."""
+        super().__init__(store, blocking)
         self._prove = prove
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._timers = timers
         self._now = now
         self._uuid = uuid
         self._ttl_min_s = ttl_min_s
         self._introduce = introduce
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.SESSION_APPLY, self.apply, judges=True),
-            Endpoint(methods.SESSION_GET, self.get, judges=True),
-            Endpoint(methods.SESSION_LIST, self.list, judges=True),
-            Endpoint(methods.SESSION_NODE_SESSIONS, self.node_sessions, judges=True),
-            Endpoint(methods.SESSION_RENEW, self.renew, judges=True),
-        ]
-
+    @serves(methods.SESSION_APPLY)
     async def apply(self, request: SessionRequest, *, who: ResolvedToken) -> str:
         """Create (reply: the new ID) or destroy (reply: empty)."""
         session = checked_session(request, self._ttl_min_s)
@@ -132,36 +123,26 @@ class Sessions:
                 return session_id
         raise RPCError("failed to make a fresh session ID")
 
-    async def get(self, request: SessionSpecificRequest, *, who: ResolvedToken) -> IndexedSessions:
+    @queries(methods.SESSION_GET, View, row="sessions")
+    def get(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
         """One session; none if it is unknown."""
         session_id = request.session_id or request.session
+        index, row = sessions.get(store, watch, session_id)
+        return IndexedSessions(index=index, sessions=None if row is None else (row,))
 
-        def query(store: Store, watch: WatchSet) -> IndexedSessions:
-            index, row = sessions.get(store, watch, session_id)
-            return IndexedSessions(index=index, sessions=None if row is None else (row,))
-
-        return await self._blocking.run(
-            request, on_view(self._store, who.authorizer, query), found=lambda reply: reply.sessions is not None
-        )
-
-    async def list(self, request: SessionSpecificRequest, *, who: ResolvedToken) -> IndexedSessions:
+    @queries(methods.SESSION_LIST, View)
+    def list(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
         """All sessions."""
+        index, rows = sessions.list_all(store, watch)
+        return IndexedSessions(index=index, sessions=tuple(rows))
 
-        def query(store: Store, watch: WatchSet) -> IndexedSessions:
-            index, rows = sessions.list_all(store, watch)
-            return IndexedSessions(index=index, sessions=tuple(rows))
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
-    async def node_sessions(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> IndexedSessions:
+    @queries(methods.SESSION_NODE_SESSIONS, View)
+    def node_sessions(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
         """Sessions of a node."""
+        index, rows = sessions.of_node(store, watch, request.node)
+        return IndexedSessions(index=index, sessions=tuple(rows))
 
-        def query(store: Store, watch: WatchSet) -> IndexedSessions:
-            index, rows = sessions.of_node(store, watch, request.node)
-            return IndexedSessions(index=index, sessions=tuple(rows))
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
-
+    @serves(methods.SESSION_RENEW)
     async def renew(self, request: SessionSpecificRequest, *, who: ResolvedToken) -> IndexedSessions:
         """Give a session its full time again; no sessions in the reply if it is unknown, or about to end.
 

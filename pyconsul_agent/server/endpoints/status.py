@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.server.seams import Endpoint, Leadership, Membership
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.seams import Leadership, Membership
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS, STATUS_PING, STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
 
-class Status:
+class Status(Family):
     """Who leads, who the peers are, how far the log is."""
 
     def __init__(self, leadership: Leadership, membership: Membership, position: Callable[[], RaftStats]) -> None:
@@ -18,28 +19,23 @@ class Status:
         self._membership = membership
         self._position = position
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(STATUS_PING, self.ping),
-            Endpoint(STATUS_LEADER, self.leader),
-            Endpoint(STATUS_PEERS, self.peers),
-            Endpoint(STATUS_RAFT_STATS, self.raft_stats),
-        ]
-
+    @serves(STATUS_PING)
     async def ping(self, request: Empty) -> Empty:
         """Liveness."""
         return Empty()
 
+    @serves(STATUS_LEADER)
     async def leader(self, request: DCSpecificRequest) -> str:
         """`ip:port` of the raft leader, empty if none."""
         return self._leadership.leader_address
 
+    @serves(STATUS_PEERS)
     async def peers(self, request: DCSpecificRequest) -> list[str]:
         """Addresses of all servers of the raft configuration."""
         configuration, _ = self._membership.configuration()
         return [server.address for server in configuration.servers or ()]
 
+    @serves(STATUS_RAFT_STATS)
     async def raft_stats(self, request: Empty) -> RaftStats:
         """What a leader's autopilot wants to know."""
         return self._position()

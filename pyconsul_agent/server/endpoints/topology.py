@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import sees_intention
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.acl.view import NameView, on_view
+from pyconsul_agent.server.acl.view import NameView, View
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED, NO_CA_CONFIG
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.state import catalog, connect_ca, intention
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -27,31 +26,18 @@ if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
 
 
-class Topology:
+class Topology(StoreFamily):
     """Reads only."""
 
     def __init__(
         self, store: Store, blocking: Blocking, *, ca: Callable[[], CADuty | None], datacenter: str, default_allow: bool
     ) -> None:
+        super().__init__(store, blocking)
         self._ca = ca
         self._datacenter = datacenter
         self._default_allow = default_allow
-        self._store = store
-        self._blocking = blocking
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.INTERNAL_SERVICE_TOPOLOGY, self.service_topology, judges=True),
-            Endpoint(methods.INTERNAL_GATEWAY_INTENTIONS, self.gateway_intentions, judges=True),
-            Endpoint(methods.INTERNAL_INTENTION_UPSTREAMS, self.intention_upstreams, judges=True),
-            Endpoint(
-                methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION,
-                partial(self.intention_upstreams, external=True),
-                judges=True,
-            ),
-        ]
-
+    @serves(methods.INTERNAL_SERVICE_TOPOLOGY)
     async def service_topology(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> IndexedServiceTopology:
         """What a service talks to. Without a CA there is no mesh to draw."""
         from pyconsul_agent.state.topology import Mesh
@@ -73,8 +59,9 @@ class Topology:
 
         return await self._blocking.run(request, query)
 
-    async def intention_upstreams(
-        self, request: ServiceSpecificRequest, *, who: ResolvedToken, external: bool = False
+    @queries(methods.INTERNAL_INTENTION_UPSTREAMS, NameView)
+    def intention_upstreams(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, external: bool = False
     ) -> IndexedServiceList:
         """The services, or `external` destinations, that a service may call: for transparent proxies of Consul."""
         from pyconsul_agent.state.topology import Mesh
@@ -83,34 +70,32 @@ class Topology:
             raise RPCError(CONNECT_DISABLED)
         if not request.service_name:
             raise RPCError("Must provide a service name")
+        mesh = Mesh(store, watch, self._datacenter, default_allow=self._default_allow)
+        names = (mesh.allowed_destinations if external else mesh.allowed_upstreams)(request.service_name)
+        return IndexedServiceList(index=mesh.index, services=tuple(ServiceName(name=name) for name in names))
 
-        def query(store: Store, watch: WatchSet) -> IndexedServiceList:
-            mesh = Mesh(store, watch, self._datacenter, default_allow=self._default_allow)
-            names = (
-                mesh.allowed_destinations(request.service_name)
-                if external
-                else mesh.allowed_upstreams(request.service_name)
-            )
-            return IndexedServiceList(index=mesh.index, services=tuple(ServiceName(name=name) for name in names))
+    @queries(methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION, NameView)
+    def intention_destinations(
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
+    ) -> IndexedServiceList:
+        """The external destinations that a service may call."""
+        return self.intention_upstreams(request, store, watch, external=True)
 
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query, NameView))
-
-    async def gateway_intentions(self, request: IntentionQueryRequest, *, who: ResolvedToken) -> IndexedIntentions:
+    @queries(methods.INTERNAL_GATEWAY_INTENTIONS, View)
+    def gateway_intentions(
+        self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedIntentions:
         """The intentions whose destination is a service behind a gateway."""
         asked = request.match.entries if request.match is not None else None
         if not asked:
             raise RPCError("expected a gateway name")
-
-        def query(store: Store, watch: WatchSet) -> IndexedIntentions:
-            index, mappings = catalog.gateway_services(store, watch, asked[0].name)
-            found: dict[str, Intention] = {}
-            for mapping in mappings:
-                own, rows = intention.match(store, watch, mapping.service.name, by_source=False)
-                index = max(index, own)
-                for row in rows:
-                    # compat: 1.10 tells them apart by ID, which those of configuration entries do not have.
-                    if sees_intention(who.authorizer, row):
-                        found.setdefault(row.id, row)
-            return IndexedIntentions(index=index, intentions=tuple(found.values()) or None)
-
-        return await self._blocking.run(request, on_view(self._store, who.authorizer, query))
+        index, mappings = catalog.gateway_services(store, watch, asked[0].name)
+        found: dict[str, Intention] = {}
+        for mapping in mappings:
+            own, rows = intention.match(store, watch, mapping.service.name, by_source=False)
+            index = max(index, own)
+            for row in rows:
+                # compat: 1.10 tells them apart by ID, which those of configuration entries do not have.
+                if sees_intention(who.authorizer, row):
+                    found.setdefault(row.id, row)
+        return IndexedIntentions(index=index, intentions=tuple(found.values()) or None)

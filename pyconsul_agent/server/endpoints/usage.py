@@ -8,7 +8,8 @@ from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.seams import Endpoint, Remote
+from pyconsul_agent.server.endpoints.family import StoreFamily, serves
+from pyconsul_agent.server.seams import Remote
 from pyconsul_agent.state.catalog import NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -19,22 +20,18 @@ from pyconsul_agent.structs.usage import OperatorUsageRequest, ServiceUsage, Usa
 NATIVE = "connect-native"
 
 
-class UsageOperator:
+class UsageOperator(StoreFamily):
     """Reads only. `others` names the other datacenters."""
 
     def __init__(
         self, store: Store, blocking: Blocking, datacenter: str, others: Callable[[], Sequence[str]], remote: Remote
     ) -> None:
-        self._store = store
-        self._blocking = blocking
+        super().__init__(store, blocking)
         self._datacenter = datacenter
         self._others = others
         self._remote = remote
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [Endpoint(OPERATOR_USAGE, self.usage)]
-
+    @serves(OPERATOR_USAGE)
     async def usage(self, request: OperatorUsageRequest) -> Usage:
         """Blocks on this datacenter only. One that does not answer is an error, since totals would be wrong."""
         reply = await self._blocking.run(request, self._count)

@@ -7,8 +7,9 @@ from ipaddress import IPv4Address
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.catalog import ServiceName
@@ -21,7 +22,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 ADDRESSES_MAX = 8
 
 
-class ManualIPs:
+class ManualIPs(Family):
     """Writes only; chains show the addresses."""
 
     def __init__(self, store: Store, proposer: Proposer, gate: VersionGate) -> None:
@@ -29,10 +30,7 @@ class ManualIPs:
         self._proposer = proposer
         self._gate = gate
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [Endpoint(INTERNAL_ASSIGN_MANUAL_IPS, self.assign, judges=True)]
-
+    @serves(INTERNAL_ASSIGN_MANUAL_IPS)
     async def assign(self, request: ManualIPsRequest, *, who: ResolvedToken) -> ManualIPsResponse:
         """Replace the manual addresses of a service. Raises RPCError."""
         _validate(request.addresses or ())

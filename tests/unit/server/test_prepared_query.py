@@ -15,6 +15,7 @@ from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries, cand
 from pyconsul_agent.server.endpoints.shared import Near
 from pyconsul_agent.state import prepared_query, registration
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.coordinate import Coordinate, DatacenterMap, VivaldiCoordinate
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
@@ -171,7 +172,7 @@ def test_what_is_no_uuid_is_not_looked_for():
     words = "failed prepared query lookup: index error: UUID must be 36 characters"
     bench = Bench()
     with pytest.raises(RPCError, match=f"^{words}$"):
-        asyncio.run(bench.endpoint.get(PreparedQuerySpecificRequest(query_id="x"), who=UNRESTRICTED))
+        bench.endpoint.get(PreparedQuerySpecificRequest(query_id="x"), bench.store, WatchSet(), who=UNRESTRICTED)
     with pytest.raises(RPCError, match=f"^Prepared Query lookup failed: {words}$"):
         asyncio.run(
             bench.endpoint.apply(PreparedQueryRequest(op="delete", query=PreparedQuery(id="x")), who=UNRESTRICTED)

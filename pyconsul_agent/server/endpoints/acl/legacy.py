@@ -20,8 +20,9 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.server.acl.resolver import texts_of
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Read, Remote
+from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw
 from pyconsul_agent.state.watch import WatchSet
@@ -43,7 +44,7 @@ CLIENT = "client"
 SET, DELETE = "set", "delete"
 
 
-class LegacyACLs:
+class LegacyACLs(StoreFamily):
     """Reads from the local store, writes through the log."""
 
     def __init__(
@@ -60,9 +61,8 @@ class LegacyACLs:
         default_policy: str,
         policy_ttl_s: float,
     ) -> None:
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
         self._remote = remote
         self._log = log
         self._uuid = uuid
@@ -71,16 +71,7 @@ class LegacyACLs:
         self._default_policy = default_policy
         self._policy_ttl = duration(policy_ttl_s)
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.APPLY, self.apply),
-            Endpoint(methods.GET, self.get),
-            Endpoint(methods.LIST, self.list),
-            Endpoint(methods.GET_POLICY, self.get_policy),
-            Endpoint(methods.BOOTSTRAP, self.bootstrap),
-        ]
-
+    @serves(methods.APPLY)
     async def apply(self, request: ACLRequest) -> str:
         """Set a token or delete it; the reply is its secret."""
         row = request.acl
@@ -117,24 +108,19 @@ class LegacyACLs:
             )
         return row if row.id else replace(row, id=self._uuid())
 
-    def get(self, request: ACLSpecificRequest) -> Read[IndexedACLs]:
+    @queries(methods.GET, row="acls")
+    def get(self, request: ACLSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
         """The token of a secret in the old form, if it has one."""
+        index, token = acl_reads.token_by_secret(store, watch, request.acl)
+        return IndexedACLs(index=index, acls=None if token is None or not token.type else (acl.legacy_of(token),))
 
-        def query(watch: WatchSet) -> IndexedACLs:
-            index, token = acl_reads.token_by_secret(self._store, watch, request.acl)
-            return IndexedACLs(index=index, acls=None if token is None or not token.type else (acl.legacy_of(token),))
-
-        return self._blocking.run(request, query, found=lambda reply: reply.acls is not None)
-
-    def list(self, request: DCSpecificRequest) -> Read[IndexedACLs]:
+    @queries(methods.LIST)
+    def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
         """All tokens that have the old form."""
+        index, rows = acl_reads.tokens(store, watch, lambda token: bool(token.type))
+        return IndexedACLs(index=index, acls=tuple(map(acl.legacy_of, sorted(rows, key=_secret))))
 
-        def query(watch: WatchSet) -> IndexedACLs:
-            index, rows = acl_reads.tokens(self._store, watch, lambda token: bool(token.type))
-            return IndexedACLs(index=index, acls=tuple(map(acl.legacy_of, sorted(rows, key=_secret))))
-
-        return self._blocking.run(request, query)
-
+    @serves(methods.GET_POLICY)
     async def get_policy(self, request: ACLPolicyResolveLegacyRequest) -> ACLPolicyResolveLegacyResponse:
         """What a secret allows, merged and parsed, for agents that resolve tokens in the old way."""
         token = acl_reads.token_by_secret(self._store, WatchSet(), request.acl)[1]
@@ -152,6 +138,7 @@ class LegacyACLs:
         )
         return self._blocking.finish(reply)
 
+    @serves(methods.BOOTSTRAP)
     async def bootstrap(self, request: DCSpecificRequest) -> ACL:
         """The first management token, in the old form."""
         asked = ACLInitialTokenBootstrapRequest(datacenter=self._datacenter)

@@ -17,8 +17,9 @@ from pyconsul_agent.server.acl.validators import Validators, checked_type
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, Place, nothing_to_delete
 from pyconsul_agent.server.endpoints.acl.tokens import LIFETIME_MIN, Tokens
+from pyconsul_agent.server.endpoints.family import Family, StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Read, Remote
+from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -54,6 +55,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLLoginRequest,
     ACLLogoutRequest,
 )
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
@@ -62,55 +64,38 @@ NO_TOKENS = "Token replication is required for auth methods to function"
 GLOBAL = "global"
 
 
-class AuthMethods:
+class AuthMethods(StoreFamily):
     """Who vouches for others, and what that is good for."""
 
     def __init__(
         self, store: Store, proposer: Proposer, blocking: Blocking, validators: Validators, place: Place,
         uuid: Callable[[], str],
     ) -> None:  # fmt: skip
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
         self._validators = validators
         self._place = place
         self._uuid = uuid
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.AUTH_METHOD_READ, self.read),
-            Endpoint(methods.AUTH_METHOD_LIST, self.list),
-            Endpoint(methods.AUTH_METHOD_SET, self.set),
-            Endpoint(methods.AUTH_METHOD_DELETE, self.delete),
-            Endpoint(methods.BINDING_RULE_READ, self.read_rule),
-            Endpoint(methods.BINDING_RULE_LIST, self.list_rules),
-            Endpoint(methods.BINDING_RULE_SET, self.set_rule),
-            Endpoint(methods.BINDING_RULE_DELETE, self.delete_rule),
-        ]
-
     # --- auth methods ---------------------------------------------------------------------------------------------
 
-    def read(self, request: ACLAuthMethodGetRequest) -> Read[ACLAuthMethodResponse]:
+    @queries(methods.AUTH_METHOD_READ, row="auth_method")
+    def read(self, request: ACLAuthMethodGetRequest, store: Store, watch: WatchSet) -> ACLAuthMethodResponse:
         """One auth method, or none."""
         self._place.require_tokens(NO_TOKENS)
+        index, method = acl_reads.auth_method(store, watch, request.auth_method_name)
+        return ACLAuthMethodResponse(index=index, auth_method=method)
 
-        def query(watch: WatchSet) -> ACLAuthMethodResponse:
-            index, method = acl_reads.auth_method(self._store, watch, request.auth_method_name)
-            return ACLAuthMethodResponse(index=index, auth_method=method)
-
-        return self._blocking.run(request, query, found=lambda reply: reply.auth_method is not None)
-
-    def list(self, request: ACLAuthMethodListRequest) -> Read[ACLAuthMethodListResponse]:
+    @queries(methods.AUTH_METHOD_LIST)
+    def list(self, request: ACLAuthMethodListRequest, store: Store, watch: WatchSet) -> ACLAuthMethodListResponse:
         """All auth methods, without their configuration."""
         self._place.require_tokens(NO_TOKENS)
+        index, rows = acl_reads.auth_methods(store, watch)
+        return ACLAuthMethodListResponse(
+            index=index, auth_methods=tuple(converted(row, ACLAuthMethodListStub) for row in rows)
+        )
 
-        def query(watch: WatchSet) -> ACLAuthMethodListResponse:
-            index, rows = acl_reads.auth_methods(self._store, watch)
-            return ACLAuthMethodListResponse(index=index, auth_methods=tuple(map(_stub, rows)))
-
-        return self._blocking.run(request, query)
-
+    @serves(methods.AUTH_METHOD_SET)
     async def set(self, request: ACLAuthMethodSetRequest) -> ACLAuthMethod:
         """Create an auth method, or replace the one with its name. Where it leads is tried first."""
         self._place.require_tokens(NO_TOKENS)
@@ -145,6 +130,7 @@ class AuthMethods:
             raise RPCError("Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter")
         return method
 
+    @serves(methods.AUTH_METHOD_DELETE)
     async def delete(self, request: ACLAuthMethodDeleteRequest) -> bool:
         """Delete an auth method with its rules and the tokens that it gave out."""
         self._place.require_tokens(NO_TOKENS)
@@ -157,26 +143,23 @@ class AuthMethods:
 
     # --- binding rules --------------------------------------------------------------------------------------------
 
-    def read_rule(self, request: ACLBindingRuleGetRequest) -> Read[ACLBindingRuleResponse]:
+    @queries(methods.BINDING_RULE_READ, row="binding_rule")
+    def read_rule(self, request: ACLBindingRuleGetRequest, store: Store, watch: WatchSet) -> ACLBindingRuleResponse:
         """One binding rule, or none."""
         self._place.require_tokens(NO_TOKENS)
+        index, rule = acl_reads.binding_rule(store, watch, request.binding_rule_id)
+        return ACLBindingRuleResponse(index=index, binding_rule=rule)
 
-        def query(watch: WatchSet) -> ACLBindingRuleResponse:
-            index, rule = acl_reads.binding_rule(self._store, watch, request.binding_rule_id)
-            return ACLBindingRuleResponse(index=index, binding_rule=rule)
-
-        return self._blocking.run(request, query, found=lambda reply: reply.binding_rule is not None)
-
-    def list_rules(self, request: ACLBindingRuleListRequest) -> Read[ACLBindingRuleListResponse]:
+    @queries(methods.BINDING_RULE_LIST)
+    def list_rules(
+        self, request: ACLBindingRuleListRequest, store: Store, watch: WatchSet
+    ) -> ACLBindingRuleListResponse:
         """All binding rules, or those of an auth method."""
         self._place.require_tokens(NO_TOKENS)
+        index, rows = acl_reads.binding_rules(store, watch, request.auth_method)
+        return ACLBindingRuleListResponse(index=index, binding_rules=tuple(rows))
 
-        def query(watch: WatchSet) -> ACLBindingRuleListResponse:
-            index, rows = acl_reads.binding_rules(self._store, watch, request.auth_method)
-            return ACLBindingRuleListResponse(index=index, binding_rules=tuple(rows))
-
-        return self._blocking.run(request, query)
-
+    @serves(methods.BINDING_RULE_SET)
     async def set_rule(self, request: ACLBindingRuleSetRequest) -> ACLBindingRule:
         """Create a binding rule, or replace the one with its ID."""
         self._place.require_tokens(NO_TOKENS)
@@ -205,6 +188,7 @@ class AuthMethods:
             raise RPCError("the AuthMethod field of an Binding Rule is immutable")
         return replace(rule, auth_method=known.auth_method)
 
+    @serves(methods.BINDING_RULE_DELETE)
     async def delete_rule(self, request: ACLBindingRuleDeleteRequest) -> bool:
         """Delete a binding rule."""
         self._place.require_tokens(NO_TOKENS)
@@ -216,7 +200,7 @@ class AuthMethods:
         return True
 
 
-class Logins:
+class Logins(Family):
     """Exchanges credentials for tokens, and takes such tokens back."""
 
     def __init__(self, store: Store, tokens: Tokens, validators: Validators, place: Place, remote: Remote) -> None:
@@ -226,10 +210,7 @@ class Logins:
         self._place = place
         self._remote = remote
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [Endpoint(methods.LOGIN, self.login), Endpoint(methods.LOGOUT, self.logout, judges=True)]
-
+    @serves(methods.LOGIN)
     async def login(self, request: ACLLoginRequest) -> ACLToken:
         """A token with the rights that the binding rules give to whoever the credential belongs to."""
         self._place.require_tokens(NO_TOKENS)
@@ -262,6 +243,7 @@ class Logins:
             raise PermissionDenied
         return await self._tokens.store(self._tokens.created(token), privileged=True)
 
+    @serves(methods.LOGOUT)
     async def logout(self, request: ACLLogoutRequest, *, who: ResolvedToken) -> bool:
         """Delete the caller's token."""
         self._place.require_tokens(NO_TOKENS)
@@ -284,16 +266,3 @@ def described(meta: Mapping[str, str] | None) -> str:
     if not meta:
         return text
     return f"{text}: {json.dumps(dict(meta), sort_keys=True, separators=(',', ':'), ensure_ascii=False)}"
-
-
-def _stub(method: ACLAuthMethod) -> ACLAuthMethodListStub:
-    return ACLAuthMethodListStub(
-        name=method.name,
-        type=method.type,
-        display_name=method.display_name,
-        description=method.description,
-        max_token_ttl=method.max_token_ttl,
-        token_locality=method.token_locality,
-        create_index=method.create_index,
-        modify_index=method.modify_index,
-    )

@@ -11,8 +11,9 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, nothing_to_delete
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Read
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -31,6 +32,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLPolicyResponse,
     ACLPolicySetRequest,
 )
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.version import Presented
 from pyconsul_agent.wire.go.gotypes import quote
@@ -38,7 +40,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 NAME_LENGTH_MAX = 128
 
 
-class Policies:
+class Policies(StoreFamily):
     """Reads from the local store, writes through the log."""
 
     def __init__(
@@ -50,53 +52,34 @@ class Policies:
         presented: Presented,
         log: Log,
     ) -> None:
+        super().__init__(store, blocking)
         self._log = log
         self._presented = presented
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._uuid = uuid
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.POLICY_READ, self.read),
-            Endpoint(methods.POLICY_LIST, self.list),
-            Endpoint(methods.POLICY_BATCH_READ, self.batch_read),
-            Endpoint(methods.POLICY_SET, self.set),
-            Endpoint(methods.POLICY_DELETE, self.delete),
-        ]
-
-    def read(self, request: ACLPolicyGetRequest) -> Read[ACLPolicyResponse]:
+    @queries(methods.POLICY_READ, row="policy")
+    def read(self, request: ACLPolicyGetRequest, store: Store, watch: WatchSet) -> ACLPolicyResponse:
         """One policy by ID or by name, or none."""
+        if request.policy_id:
+            index, policy = acl_reads.policy(store, watch, request.policy_id)
+        else:
+            index, policy = acl_reads.policy_by_name(store, watch, request.policy_name)
+        return ACLPolicyResponse(index=index, policy=policy)
 
-        def query(watch: WatchSet) -> ACLPolicyResponse:
-            if request.policy_id:
-                index, policy = acl_reads.policy(self._store, watch, request.policy_id)
-            else:
-                index, policy = acl_reads.policy_by_name(self._store, watch, request.policy_name)
-            return ACLPolicyResponse(index=index, policy=policy)
-
-        return self._blocking.run(request, query, found=lambda reply: reply.policy is not None)
-
-    def list(self, request: ACLPolicyListRequest) -> Read[ACLPolicyListResponse]:
+    @queries(methods.POLICY_LIST)
+    def list(self, request: ACLPolicyListRequest, store: Store, watch: WatchSet) -> ACLPolicyListResponse:
         """All policies, without their rules."""
+        index, rows = acl_reads.policies(store, watch)
+        return ACLPolicyListResponse(index=index, policies=tuple(converted(row, ACLPolicyListStub) for row in rows))
 
-        def query(watch: WatchSet) -> ACLPolicyListResponse:
-            index, rows = acl_reads.policies(self._store, watch)
-            return ACLPolicyListResponse(index=index, policies=tuple(map(_stub, rows)))
-
-        return self._blocking.run(request, query)
-
-    def batch_read(self, request: ACLPolicyBatchGetRequest) -> Read[ACLPolicyBatchResponse]:
+    @queries(methods.POLICY_BATCH_READ)
+    def batch_read(self, request: ACLPolicyBatchGetRequest, store: Store, watch: WatchSet) -> ACLPolicyBatchResponse:
         """Those of the asked policies that exist."""
+        index, rows = acl_reads.policies(store, watch, request.policy_ids or ())
+        return ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None)
 
-        def query(watch: WatchSet) -> ACLPolicyBatchResponse:
-            index, rows = acl_reads.policies(self._store, watch, request.policy_ids or ())
-            return ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None)
-
-        return self._blocking.run(request, query)
-
+    @serves(methods.POLICY_SET)
     async def set(self, request: ACLPolicySetRequest) -> ACLPolicy:
         """Create a policy, or replace the one with its ID."""
         policy = self._checked(request.policy)
@@ -141,6 +124,7 @@ class Policies:
             return "Only alphanumeric characters, a single '/', '-' and '_' are allowed"
         return ""
 
+    @serves(methods.POLICY_DELETE)
     async def delete(self, request: ACLPolicyDeleteRequest) -> str:
         """Delete a policy; the reply is its name, empty if there is none."""
         policy = acl_reads.policy(self._store, WatchSet(), request.policy_id)[1]
@@ -160,15 +144,3 @@ def _check_builtin(policy: ACLPolicy, builtin: ACLPolicy) -> None:
         raise RPCError(f"Changing the Rules for the builtin {builtin.name} policy is not permitted")
     if policy.datacenters:
         raise RPCError(f"Changing the Datacenters of the builtin {builtin.name} policy is not permitted")
-
-
-def _stub(policy: ACLPolicy) -> ACLPolicyListStub:
-    return ACLPolicyListStub(
-        id=policy.id,
-        name=policy.name,
-        description=policy.description,
-        datacenters=policy.datacenters,
-        hash=policy.hash,
-        create_index=policy.create_index,
-        modify_index=policy.modify_index,
-    )

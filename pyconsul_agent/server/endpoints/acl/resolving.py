@@ -9,7 +9,7 @@ from pyconsul_agent.acl.access import answer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.endpoints.family import StoreFamily, serves
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -29,23 +29,14 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 RowT = TypeVar("RowT", bound=ACLPolicy | ACLRole)
 
 
-class Resolving:
+class Resolving(StoreFamily):
     """Reads only. `replication` tells how far copying from the primary datacenter has come."""
 
     def __init__(self, store: Store, blocking: Blocking, replication: Callable[[], ACLReplicationStatus]) -> None:
-        self._store = store
-        self._blocking = blocking
+        super().__init__(store, blocking)
         self._replication = replication
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.POLICY_RESOLVE, self.policies, judges=True),
-            Endpoint(methods.ROLE_RESOLVE, self.roles, judges=True),
-            Endpoint(methods.AUTHORIZE, self.authorize, judges=True),
-            Endpoint(methods.REPLICATION_STATUS, self.replication_status),
-        ]
-
+    @serves(methods.POLICY_RESOLVE)
     async def policies(self, request: ACLPolicyBatchGetRequest, *, who: ResolvedToken) -> ACLPolicyBatchResponse:
         """Policies of the caller's token and of its roles; others to those who may read ACLs."""
         token = who.token
@@ -57,6 +48,7 @@ class Resolving:
         rows = _with_fetched(rows, request.policy_ids, who.fetched.policies if who.fetched else {})
         return self._blocking.finish(ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None))
 
+    @serves(methods.ROLE_RESOLVE)
     async def roles(self, request: ACLRoleBatchGetRequest, *, who: ResolvedToken) -> ACLRoleBatchResponse:
         """Roles of the caller's token; others to those who may read ACLs."""
         _allow_linked(who, request.role_ids, {role.id for role in self._roles_of(who)})
@@ -70,6 +62,7 @@ class Resolving:
         stored = acl_reads.roles(self._store, WatchSet(), ids)[1]
         return _with_fetched(stored, ids, who.fetched.roles if who.fetched else {})
 
+    @serves(methods.AUTHORIZE)
     async def authorize(
         self, request: RemoteACLAuthorizationRequest, *, who: ResolvedToken
     ) -> list[ACLAuthorizationResponse]:
@@ -84,6 +77,7 @@ class Resolving:
             for asked in request.requests or ()
         ]
 
+    @serves(methods.REPLICATION_STATUS)
     async def replication_status(self, request: DCSpecificRequest) -> ACLReplicationStatus:
         """How far this datacenter has copied the primary's tables."""
         return self._replication()

@@ -9,8 +9,9 @@ from pyconsul_agent.acl.identities import ROLE_NAME, node_identities, service_id
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, linked, nothing_to_delete
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Read
+from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -33,59 +34,40 @@ from pyconsul_agent.version import Presented
 from pyconsul_agent.wire.go.gotypes import quote
 
 
-class Roles:
+class Roles(StoreFamily):
     """Reads from the local store, writes through the log."""
 
     def __init__(
         self, store: Store, proposer: Proposer, blocking: Blocking, uuid: Callable[[], str], presented: Presented
     ) -> None:
+        super().__init__(store, blocking)
         self._presented = presented
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._uuid = uuid
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.ROLE_READ, self.read),
-            Endpoint(methods.ROLE_LIST, self.list),
-            Endpoint(methods.ROLE_BATCH_READ, self.batch_read),
-            Endpoint(methods.ROLE_SET, self.set),
-            Endpoint(methods.ROLE_DELETE, self.delete),
-        ]
-
-    def read(self, request: ACLRoleGetRequest) -> Read[ACLRoleResponse]:
+    @queries(methods.ROLE_READ, row="role")
+    def read(self, request: ACLRoleGetRequest, store: Store, watch: WatchSet) -> ACLRoleResponse:
         """One role by ID or by name, or none."""
+        if request.role_id:
+            index, role = acl_reads.role(store, watch, request.role_id)
+        else:
+            index, role = acl_reads.role_by_name(store, watch, request.role_name)
+        return ACLRoleResponse(index=index, role=role)
 
-        def query(watch: WatchSet) -> ACLRoleResponse:
-            if request.role_id:
-                index, role = acl_reads.role(self._store, watch, request.role_id)
-            else:
-                index, role = acl_reads.role_by_name(self._store, watch, request.role_name)
-            return ACLRoleResponse(index=index, role=role)
-
-        return self._blocking.run(request, query, found=lambda reply: reply.role is not None)
-
-    def list(self, request: ACLRoleListRequest) -> Read[ACLRoleListResponse]:
+    @queries(methods.ROLE_LIST)
+    def list(self, request: ACLRoleListRequest, store: Store, watch: WatchSet) -> ACLRoleListResponse:
         """All roles, or those with a policy."""
+        index, rows = acl_reads.roles(store, watch)
+        wanted = [row for row in rows if not request.policy or _has_policy(row, request.policy)]
+        return ACLRoleListResponse(index=index, roles=tuple(wanted))
 
-        def query(watch: WatchSet) -> ACLRoleListResponse:
-            index, rows = acl_reads.roles(self._store, watch)
-            wanted = [row for row in rows if not request.policy or _has_policy(row, request.policy)]
-            return ACLRoleListResponse(index=index, roles=tuple(wanted))
-
-        return self._blocking.run(request, query)
-
-    def batch_read(self, request: ACLRoleBatchGetRequest) -> Read[ACLRoleBatchResponse]:
+    @queries(methods.ROLE_BATCH_READ)
+    def batch_read(self, request: ACLRoleBatchGetRequest, store: Store, watch: WatchSet) -> ACLRoleBatchResponse:
         """Those of the asked roles that exist."""
+        index, rows = acl_reads.roles(store, watch, request.role_ids or ())
+        return ACLRoleBatchResponse(index=index, roles=tuple(rows) or None)
 
-        def query(watch: WatchSet) -> ACLRoleBatchResponse:
-            index, rows = acl_reads.roles(self._store, watch, request.role_ids or ())
-            return ACLRoleBatchResponse(index=index, roles=tuple(rows) or None)
-
-        return self._blocking.run(request, query)
-
+    @serves(methods.ROLE_SET)
     async def set(self, request: ACLRoleSetRequest) -> ACLRole:
         """Create a role, or replace the one with its ID."""
         role = self._checked(request.role)
@@ -119,6 +101,7 @@ class Roles:
             templated_policies=templated_policies(role.templated_policies),
         )
 
+    @serves(methods.ROLE_DELETE)
     async def delete(self, request: ACLRoleDeleteRequest) -> str:
         """Delete a role; the reply is its name, empty if there is none."""
         role = acl_reads.role(self._store, WatchSet(), request.role_id)[1]

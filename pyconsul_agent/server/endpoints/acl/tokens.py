@@ -15,8 +15,9 @@ from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.acl.shared import Place, linked, nothing_to_delete
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Remote
+from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw, row_id
 from pyconsul_agent.state.watch import WatchSet
@@ -40,7 +41,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLTokenResponse,
     ACLTokenSetRequest,
 )
-from pyconsul_agent.structs.base import Duration, GoTime, duration, instant, unix_ns
+from pyconsul_agent.structs.base import Duration, GoTime, converted, duration, instant, unix_ns
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -48,7 +49,7 @@ LIFETIME_MIN = duration(60.0)
 LOCAL_TOKENS_OFF = "Local tokens are disabled"
 
 
-class Tokens:
+class Tokens(StoreFamily):
     """Reads from the local store, writes through the log of the datacenter that owns the token."""
 
     def __init__(
@@ -65,10 +66,9 @@ class Tokens:
         wall_ns: Callable[[], int],
         expand: Callable[[WatchSet, ACLTokenResponse], ACLTokenResponse],
     ) -> None:
+        super().__init__(store, blocking)
         self._expand = expand
-        self._store = store
         self._proposer = proposer
-        self._blocking = blocking
         self._resolver = resolver
         self._remote = remote
         self._place = place
@@ -76,20 +76,9 @@ class Tokens:
         self._uuid = uuid
         self._wall_ns = wall_ns
 
-    def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
-        return [
-            Endpoint(methods.TOKEN_READ, self.read),
-            Endpoint(methods.TOKEN_LIST, self.list),
-            Endpoint(methods.TOKEN_BATCH_READ, self.batch_read),
-            Endpoint(methods.TOKEN_SET, self.set),
-            Endpoint(methods.TOKEN_CLONE, self.clone),
-            Endpoint(methods.TOKEN_DELETE, self.delete, judges=True),
-            Endpoint(methods.BOOTSTRAP_TOKENS, self.bootstrap),
-        ]
-
     # --- reads ----------------------------------------------------------------------------------------------------
 
+    @serves(methods.TOKEN_READ)
     async def read(self, request: ACLTokenGetRequest) -> ACLTokenResponse:
         """One token, or none: by secret to whoever knows it, by accessor to those who may read ACLs."""
         if not self._place.has_tokens or self._awaits_copy(request):
@@ -127,6 +116,7 @@ class Tokens:
     def _is_over(self, token: ACLToken) -> bool:
         return expires_ns(token) <= self._wall_ns()
 
+    @serves(methods.TOKEN_LIST)
     async def list(self, request: ACLTokenListRequest) -> ACLTokenListResponse:
         """Tokens, those of both kinds if neither is asked for."""
         if not self._place.has_tokens:
@@ -148,18 +138,16 @@ class Tokens:
 
         return await self._blocking.run(request, query)
 
-    async def batch_read(self, request: ACLTokenBatchGetRequest) -> ACLTokenBatchResponse:
+    @queries(methods.TOKEN_BATCH_READ)
+    def batch_read(self, request: ACLTokenBatchGetRequest, store: Store, watch: WatchSet) -> ACLTokenBatchResponse:
         """Those of the asked tokens that exist."""
         asked = frozenset(request.accessor_ids or ())
-
-        def query(watch: WatchSet) -> ACLTokenBatchResponse:
-            index, rows = acl_reads.tokens(self._store, watch, lambda token: token.accessor_id in asked)
-            return ACLTokenBatchResponse(index=index, tokens=tuple(rows) or None)
-
-        return await self._blocking.run(request, query)
+        index, rows = acl_reads.tokens(store, watch, lambda token: token.accessor_id in asked)
+        return ACLTokenBatchResponse(index=index, tokens=tuple(rows) or None)
 
     # --- writes ---------------------------------------------------------------------------------------------------
 
+    @serves(methods.TOKEN_SET)
     async def set(self, request: ACLTokenSetRequest) -> ACLToken:
         """Create a token, or replace what may change of the one with its accessor."""
         token = request.acl_token
@@ -269,6 +257,7 @@ class Tokens:
             )
         )
 
+    @serves(methods.TOKEN_CLONE)
     async def clone(self, request: ACLTokenSetRequest) -> ACLToken:
         """A new token with the rights, and the time to end, of another."""
         known = None
@@ -298,6 +287,7 @@ class Tokens:
         )
         return await self.store(self.created(fresh))
 
+    @serves(methods.TOKEN_DELETE)
     async def delete(self, request: ACLTokenDeleteRequest, *, who: ResolvedToken) -> str:
         """Delete a token; the reply is its accessor, empty if there is none."""
         if request.token_id == ANONYMOUS_ID:
@@ -322,6 +312,7 @@ class Tokens:
 
     # --- the first one ----------------------------------------------------------------------------------------------
 
+    @serves(methods.BOOTSTRAP_TOKENS)
     async def bootstrap(self, request: ACLInitialTokenBootstrapRequest) -> ACLToken:
         """Give the first management token, once; again to an operator who wrote the last one's index into a file."""
         if not self._place.is_primary:
@@ -376,21 +367,4 @@ def _same(one: GoTime, other: GoTime | None) -> bool:
 
 
 def _stub(token: ACLToken) -> ACLTokenListStub:
-    return ACLTokenListStub(
-        accessor_id=token.accessor_id,
-        secret_id=token.secret_id,
-        description=token.description,
-        policies=token.policies,
-        roles=token.roles,
-        service_identities=token.service_identities,
-        node_identities=token.node_identities,
-        templated_policies=token.templated_policies,
-        local=token.local,
-        auth_method=token.auth_method,
-        expiration_time=token.expiration_time,
-        create_time=token.create_time,
-        hash=token.hash,
-        create_index=token.create_index,
-        modify_index=token.modify_index,
-        legacy=bool(token.rules),
-    )
+    return converted(token, ACLTokenListStub, legacy=bool(token.rules))

@@ -1,0 +1,89 @@
+"""Base classes of endpoint families, and the decorators that say which RPC method a function answers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from inspect import isgeneratorfunction
+from typing import Any, ClassVar, TypeVar
+
+from pyconsul_agent.server.acl.view import View, on_frozen_view, on_view
+from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.methods import Method
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+
+class Family:
+    """Endpoints that belong together."""
+
+    _declared: ClassVar[list[tuple[str, Callable[[Any, Any], Endpoint]]]]
+    """The names of the decorated functions, each with what makes an endpoint of the instance and its bound function."""
+
+    def __init_subclass__(cls) -> None:
+        cls._declared = [(name, make) for name, each in vars(cls).items() for make in getattr(each, "declared", ())]
+
+    def endpoints(self) -> list[Endpoint]:
+        """The methods that the functions of this class are declared to answer."""
+        return [make(self, getattr(self, name)) for name, make in self._declared]
+
+
+class StoreFamily(Family):
+    """A family that reads the local store."""
+
+    def __init__(self, store: Store, blocking: Blocking) -> None:
+        self._store = store
+        self._blocking = blocking
+
+
+def serves(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
+    """Declare `function(self, request)`. One with the keyword `who` is also given the caller's `ResolvedToken`."""
+
+    def declare(function: FunctionT) -> FunctionT:
+        return _with(function, lambda family, bound: Endpoint(method, bound, judges=_takes_who(function)))
+
+    return declare
+
+
+def queries(
+    method: Method[Any, Any], view: type[View] | None = None, *, row: str = ""
+) -> Callable[[FunctionT], FunctionT]:
+    """Declare `function(self, request, store, watch)`, a query that `Blocking.run` repeats; `who` as in `serves`.
+
+    With `view` its store lacks the rows that the caller may not read, and it may be a generator that works in slices.
+    `row` names the field of the reply that is None when what was asked for does not exist.
+    """
+
+    def declare(function: FunctionT) -> FunctionT:
+        takes_who = _takes_who(function)
+        viewed: Any = on_frozen_view if isgeneratorfunction(function) else on_view
+
+        def found(reply: object) -> bool:
+            return not row or getattr(reply, row) is not None
+
+        def make(family: StoreFamily, bound: Callable[..., Any]) -> Endpoint:
+            store, blocking = family._store, family._blocking
+
+            def run(request: Any, *, who: Any = None) -> Awaitable[Any]:
+                """Not a coroutine: a blocked read has many frames already."""
+                query = partial(bound, request, who=who) if takes_who else partial(bound, request)
+                read = partial(query, store) if view is None else viewed(store, who.authorizer, query, view)
+                return blocking.run(request, read, found=found)
+
+            return Endpoint(method, run, judges=takes_who or view is not None)
+
+        return _with(function, make)
+
+    return declare
+
+
+def _with(function: FunctionT, make: Callable[[Any, Any], Endpoint]) -> FunctionT:
+    vars(function).setdefault("declared", []).append(make)
+    return function
+
+
+def _takes_who(function: Callable[..., Any]) -> bool:
+    code = function.__code__
+    return "who" in code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
