@@ -2,6 +2,8 @@
 
 import ast
 import functools
+import subprocess
+import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -337,6 +339,25 @@ def test_the_package_has_no_circle_even_with_imports_in_functions_and_for_types(
     files = {name: path for name, path in sources() if name.startswith("pyconsul_agent")}
     graph = {name: set(loaded_by(tree_of(path), set(files), later=True, typing=True)) for name, path in files.items()}
     assert circles(graph) == {}
+
+
+def test_a_running_server_has_imported_all_that_consensus_and_reload_can_import():
+    """An upgrade on disk must not bring code of another version into them."""
+    script = (
+        "import asyncio, sys, pyconsul_agent.server.node, pyconsul_agent.app.process as process; "
+        "process.ESSENTIAL_AFTER_S = 0; "
+        "asyncio.run(process._import_essentials(process.Options(server=True), None)); print(*sys.modules)"
+    )
+    told = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    files = {name: path for name, path in sources() if name.startswith("pyconsul_agent")}
+    roots = ("raft.", "fsm.", "state.", "runtime.raft.driver", "server.history.", "server.snapshots", "app.reload")
+    waiting = [name for name in files if name.removeprefix("pyconsul_agent.").startswith(roots)]
+    needed = set(waiting)
+    while waiting:
+        found = set(loaded_by(tree_of(files[waiting.pop()]), set(files), later=True)) - needed
+        needed |= found
+        waiting += found
+    assert needed - set(told.stdout.split()) == set()
 
 
 def test_circles_are_found():
