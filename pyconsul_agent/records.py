@@ -138,7 +138,7 @@ class _Init(_Compiled):
             else unused.pop(each.name, each.default) if each.init else each.default
             for each in known
         ]  # fmt: skip
-        pairs = list(zip(known, values, strict=True))
+        pairs: list[tuple[Any, Any]] = list(zip(known, values, strict=True))
         if left or unused or any(value is each.default_factory is MISSING for each, value in pairs):
             super().__get__(instance)(*positional, **named)  # too many or too few: Python has the error's text
             return
