@@ -73,6 +73,11 @@ class Context:
         self.err.write(f"{paint(text, RED) if colored(self.err, self.environ) else text}\n")
         return 1
 
+    def misused(self, text: str) -> int:
+        """A line and the usage on stderr; gives exit code 1."""
+        self.err.write(f"{text}\n\n{self.usage}")
+        return 1
+
     def text(self, flag: str) -> str:
         """A flag's text."""
         value = self.values[flag]

@@ -23,6 +23,7 @@ from pyconsul_agent.api.connection import BadVariable, Connection, from_environm
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply, index_of
 from pyconsul_agent.api.transports.blocking import FAILURES, HTTPTransport, Readable
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.failures import tls_reason
 from pyconsul_agent.errors import ConfigError, ConsulError
@@ -32,6 +33,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 ERROR_BODY_BYTES_MAX = 64 * 1024
 PIECE_BYTES = 64 * 1024
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
+Query = Mapping[str, str | Sequence[str]]
 
 
 class APIError(Exception):
@@ -105,23 +107,17 @@ class API:
         with _setting_up():
             return replace(self, connection=replace(self.connection, token=token))
 
-    def url(self, path: str, query: Mapping[str, str | Sequence[str]] | None = None) -> str:
+    def url(self, path: str, query: Query | None = None) -> str:
         """The full URL as the Go client prints it; query sorted by key."""
         return f"{self.scheme}://{self.host}{self._target(path, query)}"
 
     def get(
-        self,
-        path: str,
-        query: Mapping[str, str | Sequence[str]] | None = None,
-        *,
-        progress: Callable[[int], object] | None = None,
+        self, path: str, query: Query | None = None, *, progress: Callable[[int], object] | None = None
     ) -> Response:
         """GET; any status."""
         return self.request("GET", path, query, progress=progress)
 
-    def put(
-        self, path: str, query: Mapping[str, str | Sequence[str]] | None = None, body: bytes | None = None
-    ) -> Response:
+    def put(self, path: str, query: Query | None = None, body: bytes | None = None) -> Response:
         """PUT; any status."""
         return self.request("PUT", path, query, body)
 
@@ -129,7 +125,7 @@ class API:
         self,
         method: str,
         path: str,
-        query: Mapping[str, str | Sequence[str]] | None = None,
+        query: Query | None = None,
         body: bytes | None = None,
         *,
         progress: Callable[[int], object] | None = None,
@@ -139,7 +135,19 @@ class API:
             received = answer.read() if progress is None else b"".join(_counted(answer, progress))
             return Response(answer.status, received, index_of(answer.getheader("X-Consul-Index")))
 
-    def stream(self, path: str, query: Mapping[str, str | Sequence[str]] | None = None) -> Iterator[bytes]:
+    def read(self, failed: str, path: str, query: Query | None = None) -> Any:
+        """The JSON of a GET that must succeed. Raises Failure, with `failed` before the reason."""
+        with failing(failed, APIError):
+            return self.get(path, query).expect_ok().json()
+
+    def perform(
+        self, failed: str, method: str, path: str, query: Query | None = None, body: bytes | None = None
+    ) -> bytes:
+        """The body of the answer to a request that must succeed. Raises Failure as `read` does."""
+        with failing(failed, APIError):
+            return self.request(method, path, query, body).expect_ok().body
+
+    def stream(self, path: str, query: Query | None = None) -> Iterator[bytes]:
         """GET an endless answer line by line. Raises APIError."""
         with self._exchange("GET", path, query) as answer:
             _expect_ok(answer)
@@ -181,7 +189,7 @@ class API:
         self,
         method: str,
         path: str,
-        query: Mapping[str, str | Sequence[str]] | None,
+        query: Query | None,
         body: bytes | Readable | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         target = self._target(path, query)
@@ -191,7 +199,7 @@ class API:
         except FAILURES as error:
             raise APIError(self._describe(method, target, error)) from None
 
-    def _target(self, path: str, query: Mapping[str, str | Sequence[str]] | None) -> str:
+    def _target(self, path: str, query: Query | None) -> str:
         merged: dict[str, str | Sequence[str]] = {**self.shared_query, **(query or {})}
         pairs = [f"{quote_plus(key)}={quote_plus(value)}" for key in sorted(merged) for value in _several(merged[key])]
         target = quote(path, safe=PATH_SAFE).replace("//", "/%2F")  # or an ID with two slashes would lose one

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Concatenate, ParamSpec
 
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.ipc_client import DialFailed, IPCClient, IPCError
@@ -19,31 +20,42 @@ NOTHING_TO_SHOW = 2
 KINDS = {"consul": "server", "node": "client"}
 
 
-def _with_client(context: Context, address: str, prefix: str, use: Callable[[IPCClient], int]) -> int:
-    """Run `use` on a connection; errors become one line and exit code 1."""
-    try:
-        with IPCClient(address) as client:
-            return use(client)
-    except DialFailed as error:
-        context.say(f"Error connecting to Consul agent: {error}")
-    except IPCError as error:
-        context.say(f"{prefix}: {error}")
-    return 1
+More = ParamSpec("More")
 
 
-def members(context: Context, address: str, wanted: Callable[[str], bool]) -> int:
+def _connected(
+    failed: str,
+) -> Callable[[Callable[Concatenate[Context, IPCClient, More], int]], Callable[Concatenate[Context, str, More], int]]:
+    """Makes a command that takes an address of one that takes a connection; errors become one line and exit code 1."""
+
+    def decorate(
+        use: Callable[Concatenate[Context, IPCClient, More], int],
+    ) -> Callable[Concatenate[Context, str, More], int]:
+        def run(context: Context, address: str, /, *more: More.args, **named: More.kwargs) -> int:
+            try:
+                with IPCClient(address) as client:
+                    return use(context, client, *more, **named)
+            except DialFailed as error:
+                context.say(f"Error connecting to Consul agent: {error}")
+            except IPCError as error:
+                context.say(f"{failed}: {error}")
+            return 1
+
+        return run
+
+    return decorate
+
+
+@_connected("Error retrieving members")
+def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) -> int:
     """The table of 0.7: sorted by name, no segments; exit code 2 when no member is left to show."""
-
-    def use(client: IPCClient) -> int:
-        command = "members-wan" if context.on("wan") else "members-lan"
-        rows = client.ask(command, Members).members or ()
-        shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
-        if not shown:
-            return NOTHING_TO_SHOW
-        context.say(columnize(_detailed(shown) if context.on("detailed") else _standard(shown)))
-        return 0
-
-    return _with_client(context, address, "Error retrieving members", use)
+    command = "members-wan" if context.on("wan") else "members-lan"
+    rows = client.ask(command, Members).members or ()
+    shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
+    if not shown:
+        return NOTHING_TO_SHOW
+    context.say(columnize(_detailed(shown) if context.on("detailed") else _standard(shown)))
+    return 0
 
 
 def _address(row: MemberRow) -> str:
@@ -74,63 +86,49 @@ def _detailed(rows: Sequence[MemberRow]) -> list[list[str]]:
     return table
 
 
-def join(context: Context, address: str, addresses: Sequence[str]) -> int:
+@_connected("Error joining the cluster")
+def join(context: Context, client: IPCClient, addresses: Sequence[str]) -> int:
     """Join with all addresses in one request."""
-
-    def use(client: IPCClient) -> int:
-        joined = client.ask("join", Joined, Join(existing=tuple(addresses), wan=context.on("wan")))
-        context.say(f"Successfully joined cluster by contacting {joined.num} nodes.")
-        return 0
-
-    return _with_client(context, address, "Error joining the cluster", use)
+    joined = client.ask("join", Joined, Join(existing=tuple(addresses), wan=context.on("wan")))
+    context.say(f"Successfully joined cluster by contacting {joined.num} nodes.")
+    return 0
 
 
-def leave(context: Context, address: str) -> int:
+@_connected("Error leaving")
+def leave(context: Context, client: IPCClient) -> int:
     """Make the agent leave and stop."""
-
-    def use(client: IPCClient) -> int:
-        client.call("leave")
-        context.say("Graceful leave complete")
-        return 0
-
-    return _with_client(context, address, "Error leaving", use)
+    client.call("leave")
+    context.say("Graceful leave complete")
+    return 0
 
 
-def force_leave(context: Context, address: str, node: str) -> int:
+@_connected("Error force leaving")
+def force_leave(context: Context, client: IPCClient, node: str) -> int:
     """Turn a failed member into a left one; says nothing."""
-
-    def use(client: IPCClient) -> int:
-        client.call("force-leave", ForceLeave(node=node))
-        return 0
-
-    return _with_client(context, address, "Error force leaving", use)
+    client.call("force-leave", ForceLeave(node=node))
+    return 0
 
 
-def reload(context: Context, address: str) -> int:
+@_connected("Error reloading")
+def reload(context: Context, client: IPCClient) -> int:
     """Make the agent read its configuration again, some time soon."""
-
-    def use(client: IPCClient) -> int:
-        client.call("reload")
-        context.say("Configuration reload triggered")
-        return 0
-
-    return _with_client(context, address, "Error reloading", use)
+    client.call("reload")
+    context.say("Configuration reload triggered")
+    return 0
 
 
-def info(context: Context, address: str) -> int:
+@_connected("Error querying agent")
+def info(context: Context, client: IPCClient) -> int:
     """Groups and keys in order."""
-
-    def use(client: IPCClient) -> int:
-        for group, values in sorted(client.stats().items()):
-            context.say(f"{group}:")
-            for key, value in sorted(values.items()):
-                context.say(f"\t{key} = {value}")
-        return 0
-
-    return _with_client(context, address, "Error querying agent", use)
+    for group, values in sorted(client.stats().items()):
+        context.say(f"{group}:")
+        for key, value in sorted(values.items()):
+            context.say(f"\t{key} = {value}")
+    return 0
 
 
-def keyring(context: Context, address: str, action: str, text: str) -> int:
+@_connected("error")
+def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
     """List, install, use or remove a key; errors are told pool by pool, and by node."""
     command = "list-keys" if action == "list" else f"{action}-key"
     factor = context.number("relay-factor")
@@ -139,49 +137,42 @@ def keyring(context: Context, address: str, action: str, text: str) -> int:
     )
     if action == "list" and factor:
         body = KeyOperation(relay_factor=factor)  # only 0.7 knows the factor, and it wants a body then
-
-    def use(client: IPCClient) -> int:
-        context.say(f"==> {text}")
-        answer = client.ask(command, KeyringAnswer, body)
-        pools = [(info.datacenter, info.pool) for info in answer.info or ()]
-        broken = [info for info in answer.info or () if info.error]
-        for info in broken:
-            context.say(f"\n{_pool_name(info.datacenter, info.pool)} error: {info.error}")
-            for message in answer.messages or ():
-                if (message.datacenter, message.pool) == (info.datacenter, info.pool):
-                    context.say(f"  {message.node}: {message.message}")
-        if broken:
-            return 1
-        context.say("==> Done!")
-        nodes = {(info.datacenter, info.pool): info.num_nodes for info in answer.info or ()}
-        for pool in pools if action == "list" else ():
-            context.say(f"\n{_pool_name(*pool)}:")
-            for key in answer.keys or ():
-                if (key.datacenter, key.pool) == pool:
-                    context.say(f"  {key.key} [{key.count}/{nodes[pool]}]")
-        return 0
-
-    return _with_client(context, address, "error", use)
+    context.say(f"==> {text}")
+    answer = client.ask(command, KeyringAnswer, body)
+    pools = [(info.datacenter, info.pool) for info in answer.info or ()]
+    broken = [info for info in answer.info or () if info.error]
+    for info in broken:
+        context.say(f"\n{_pool_name(info.datacenter, info.pool)} error: {info.error}")
+        for message in answer.messages or ():
+            if (message.datacenter, message.pool) == (info.datacenter, info.pool):
+                context.say(f"  {message.node}: {message.message}")
+    if broken:
+        return 1
+    context.say("==> Done!")
+    nodes = {(info.datacenter, info.pool): info.num_nodes for info in answer.info or ()}
+    for pool in pools if action == "list" else ():
+        context.say(f"\n{_pool_name(*pool)}:")
+        for key in answer.keys or ():
+            if (key.datacenter, key.pool) == pool:
+                context.say(f"  {key.key} [{key.count}/{nodes[pool]}]")
+    return 0
 
 
 def _pool_name(datacenter: str, pool: str) -> str:
     return "WAN" if pool == "WAN" else f"{datacenter} (LAN)"
 
 
-def monitor(context: Context, address: str) -> int:
+@_connected("Error starting monitor")
+def monitor(context: Context, client: IPCClient) -> int:
     """Bare lines until the agent ends (exit 1) or the user interrupts (exit 0)."""
-
-    def use(client: IPCClient) -> int:
-        lines = client.monitor(context.text("log-level"))
-        try:
-            for line in lines:
-                context.say(line)
-                context.out.flush()
-        except KeyboardInterrupt:
-            with suppress(IPCError):  # the agent may be gone already
-                client.stop()
-            return 0
-        context.say("\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.")
-        return 1
-
-    return _with_client(context, address, "Error starting monitor", use)
+    lines = client.monitor(context.text("log-level"))
+    try:
+        for line in lines:
+            context.say(line)
+            context.out.flush()
+    except KeyboardInterrupt:
+        with suppress(IPCError):  # the agent may be gone already
+            client.stop()
+        return 0
+    context.say("\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.")
+    return 1

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import HelpAsked, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import reason_of
 from pyconsul_agent.records import dataclass
@@ -334,6 +335,8 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     context.values = with_defaults(flags, context.given)
     try:
         return command.run(context, rest)
+    except Failure as failure:
+        return context.complain(str(failure))
     except SetupError as error:
         return context.complain(f"Error connecting to Consul agent: {error}")
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uint
 
 PATH = "/v1/operator/autopilot/configuration"
@@ -16,10 +15,7 @@ PATH = "/v1/operator/autopilot/configuration"
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print the settings."""
-    try:
-        config = context.api().get(PATH).expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error querying Autopilot configuration: {error}")
+    config = context.api().read("Error querying Autopilot configuration", PATH)
     for key in ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "MinQuorum",
                 "ServerStabilizationTime"):  # fmt: skip
         value = config.get(key, 0)
@@ -65,15 +61,11 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
                 context.err.write(context.about_flag(flag))
                 return 1
     api = context.api()
-    try:
-        current = api.get(PATH).expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error querying Autopilot configuration: {error}")
+    current = api.read("Error querying Autopilot configuration", PATH)
     query = {"cas": str(current.get("ModifyIndex", 0))}
-    try:
-        written = api.put(PATH, query, json.dumps({**current, **changes}).encode()).expect_ok().body
-    except APIError as error:
-        return context.complain(f"Error setting Autopilot configuration: {error}")
+    written = api.perform(
+        "Error setting Autopilot configuration", "PUT", PATH, query, json.dumps({**current, **changes}).encode()
+    )
     if written.strip() != b"true":
         return context.complain("Configuration could not be atomically updated, please try again")
     context.say("Configuration updated!")
@@ -88,10 +80,7 @@ def run_state(context: Context, arguments: Sequence[str]) -> int:
     form = context.text("format")
     if form not in ("pretty", "json"):
         return context.complain(f"Invalid format: {form}")
-    try:
-        state = context.api().get("/v1/operator/autopilot/state").expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error querying Autopilot state: {error}")
+    state = context.api().read("Error querying Autopilot state", "/v1/operator/autopilot/state")
     if form == "json":
         context.say(json.dumps(state, indent=4, ensure_ascii=False))
         return 0

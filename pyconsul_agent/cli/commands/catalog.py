@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import at_most, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize, tab_stops
@@ -16,12 +17,8 @@ NODE_META = Flag("node-meta", "pairs", "Only nodes with this metadata pair. May 
 
 def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
     """Print their names."""
-    if arguments:
-        return context.complain(f"Too many arguments (expected 0, got {len(arguments)})")
-    try:
-        names = context.api().get("/v1/catalog/datacenters").expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error listing datacenters: {error}")
+    at_most(arguments, 0)
+    names = context.api().read("Error listing datacenters", "/v1/catalog/datacenters")
     for name in names:
         context.say(name)
     return 0
@@ -29,8 +26,7 @@ def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
 
 def run_nodes(context: Context, arguments: Sequence[str]) -> int:
     """Print a table of nodes in the order of the answer: by name, or by distance."""
-    if arguments:
-        return context.complain(f"Too many arguments (expected 0, got {len(arguments)})")
+    at_most(arguments, 0)
     query: dict[str, str | Sequence[str]] = {
         flag: context.text(flag) for flag in ("near", "filter") if context.text(flag)
     }
@@ -38,10 +34,7 @@ def run_nodes(context: Context, arguments: Sequence[str]) -> int:
         query["node-meta"] = [f"{key}:{value}" for key, value in sorted(context.pairs("node-meta").items())]
     service = context.text("service")
     path = f"/v1/catalog/service/{service}" if service else "/v1/catalog/nodes"
-    try:
-        nodes = context.api().get(path, query).expect_ok().json() or []
-    except APIError as error:
-        return context.complain(f"Error listing nodes: {error}")
+    nodes = context.api().read("Error listing nodes", path, query) or []
     if not nodes:
         context.complain("No nodes match the given query - try expanding your search.")
         return 0
@@ -66,12 +59,9 @@ def _pairs(values: Mapping[str, str] | None) -> str:
 
 def run_services(context: Context, arguments: Sequence[str]) -> int:
     """Print names, with tags if asked."""
-    if arguments:
-        return context.complain(f"Too many arguments (expected 0, got {len(arguments)})")
-    try:
+    at_most(arguments, 0)
+    with failing("Error listing services", APIError):
         services = _services(context)
-    except APIError as error:
-        return context.complain(f"Error listing services: {error}")
     if not services:
         context.complain("No services match the given query - try expanding your search.")
         return 0

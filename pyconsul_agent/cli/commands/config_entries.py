@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.documents import language_of, read, text_of
@@ -38,26 +38,18 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
     """Send one entry, from a file or standard input."""
     if len(arguments) != 1:
         return context.complain("Must provide exactly one positional argument to specify the config entry to write")
-    try:
+    with opening("Failed to load data: Failed to read file: "), failing("Failed to load data", DecodeError):
         text = _text(context, arguments[0])
-    except OSError as error:
-        reason = (error.strerror or str(error)).lower()
-        return context.complain(f"Failed to load data: Failed to read file: open {arguments[0]}: {reason}")
-    except DecodeError as error:
-        return context.complain(f"Failed to load data: {error}")
     doubts: list[str] = []
-    try:
+    with failing("Failed to decode config entry input", _BadEntry):
         entry = entry_of(text, doubts)
-    except _BadEntry as error:
-        return context.complain(f"Failed to decode config entry input: {error}")
     for doubt in doubts:
         context.complain(doubt)
     named = f"{entry['Kind']}/{entry.get('Name', '')}"
     query = {"cas": str(context.number("modify-index"))} if context.on("cas") else {}
-    try:
-        written = context.api().put("/v1/config", query, json.dumps(entry).encode()).expect_ok().body
-    except APIError as error:
-        return context.complain(f"Error writing config entry {named}: {error}")
+    written = context.api().perform(
+        f"Error writing config entry {named}", "PUT", "/v1/config", query, json.dumps(entry).encode()
+    )
     if written.strip() != b"true":
         return context.complain(f"Config entry not updated: {named}")
     context.say(f"Config entry written: {named}")
@@ -110,26 +102,16 @@ def _unpacked(key: str, value: Any) -> Any:
 
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one entry."""
-    kind, name = context.text("kind"), context.text("name")
-    if missing := _missing(kind, name):
-        return context.complain(missing)
-    try:
-        entry = context.api().get(f"/v1/config/{kind}/{name}").expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error reading config entry {kind}/{name}: {error}")
+    kind, name = _required(context, "kind"), _required(context, "name")
+    entry = context.api().read(f"Error reading config entry {kind}/{name}", f"/v1/config/{kind}/{name}")
     context.say(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
     return 0
 
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of a kind."""
-    kind = context.text("kind")
-    if not kind:
-        return context.complain("Must specify the -kind parameter")
-    try:
-        entries = context.api().get(f"/v1/config/{kind}").expect_ok().json() or []
-    except APIError as error:
-        return context.complain(f"Error listing config entries for kind {_quoted(kind)}: {error}")
+    kind = _required(context, "kind")
+    entries = context.api().read(f'Error listing config entries for kind "{kind}"', f"/v1/config/{kind}") or []
     for entry in entries:
         context.say(entry["Name"])
     return 0
@@ -137,25 +119,16 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry; that it is not there is no error."""
-    kind, name = context.text("kind"), context.text("name")
-    if missing := _missing(kind, name):
-        return context.complain(missing)
-    try:
-        context.api().request("DELETE", f"/v1/config/{kind}/{name}").expect_ok()
-    except APIError as error:
-        return context.complain(f"Error deleting config entry {kind}/{name}: {error}")
+    kind, name = _required(context, "kind"), _required(context, "name")
+    context.api().perform(f"Error deleting config entry {kind}/{name}", "DELETE", f"/v1/config/{kind}/{name}")
     context.say(f"Config entry deleted: {kind}/{name}")
     return 0
 
 
-def _missing(kind: str, name: str) -> str:
-    if not kind:
-        return "Must specify the -kind parameter"
-    return "" if name else "Must specify the -name parameter"
-
-
-def _quoted(text: str) -> str:
-    return f'"{text}"'
+def _required(context: Context, flag: str) -> str:
+    if not context.text(flag):
+        raise Failure(f"Must specify the -{flag} parameter")
+    return context.text(flag)
 
 
 KIND = Flag("kind", "string", "Kind of the entry.")

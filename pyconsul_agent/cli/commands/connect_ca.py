@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import text_of
@@ -18,10 +18,7 @@ PATH = "/v1/connect/ca/configuration"
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print it as JSON."""
-    try:
-        config = context.api().get(PATH).expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error querying CA configuration: {error}")
+    config = context.api().read("Error querying CA configuration", PATH)
     context.say(json.dumps(config, indent="\t"))
     return 0
 
@@ -31,21 +28,15 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
     name = context.text("config-file")
     if not name:
         return context.complain("The -config-file flag is required")
-    try:
+    with opening("Error reading config file: "), failing("Error parsing config file", DecodeError, ValueError):
         config = parse(text_of(read_file(name)).encode())
-    except OSError as error:
-        return context.complain(f"Error reading config file: open {name}: {(error.strerror or str(error)).lower()}")
-    except (DecodeError, ValueError) as error:
-        return context.complain(f"Error parsing config file: {error}")
     if not isinstance(config, dict):
         return context.complain("Error parsing config file: expected a JSON object")
     for flag, key in (("private-key-file", "PrivateKey"), ("root-cert-file", "RootCert")):
         if not (path := context.text(flag)):
             continue
-        try:
+        with failing(f"Error reading -{flag}", ValueError):
             text = read_pem(path, read_file)
-        except ValueError as error:
-            return context.complain(f"Error reading -{flag}: {error}")
         if not text.strip():
             return context.complain(f"Error reading -{flag}: {path} is empty")
         spelled = _spelling("Config", config)
@@ -54,10 +45,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         config[spelled] = {**block, _spelling(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
-    try:
-        context.api().put(PATH, {}, json.dumps(config).encode()).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error setting CA configuration: {error}")
+    context.api().perform("Error setting CA configuration", "PUT", PATH, {}, json.dumps(config).encode())
     context.say("Configuration updated!")
     return 0
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 
@@ -34,11 +35,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.several("host")
-    try:
+    with failing("Error fetching existing ingress gateway configuration", APIError):
         answer = api.get(f"/v1/config/{KIND}/{gateway}")
         entry: Any = {"Kind": KIND, "Name": gateway} if answer.status == 404 else answer.expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error fetching existing ingress gateway configuration: {error}")
     listener = _member(entry, "Listeners", "Port", port)
     if listener.setdefault("Protocol", protocol) != protocol:
         return context.complain(
@@ -48,12 +47,10 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
         context.say(f'Service "{service}" already exposed through listener with port {port}')
         return 0
     _member(listener, "Services", "Name", service)["Hosts"] = hosts or None
-    try:
+    with failing("Error writing ingress config entry", APIError):
         answer = api.put("/v1/config", {"cas": str(entry.get("ModifyIndex", 0))}, json.dumps(entry).encode())
         if not answer.expect_ok().json():
             return context.complain("Error writing ingress config entry: it was changed meanwhile, try again")
-    except APIError as error:
-        return context.complain(f"Error writing ingress config entry: {error}")
     context.say(f'Successfully updated config entry for ingress service "{gateway}"')
     return 0
 
@@ -68,15 +65,13 @@ def _member(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
 
 def _allow(context: Context, api: API, gateway: str, service: str) -> int:
     pair, names = f'"{gateway}" -> "{service}"', {"source": gateway, "destination": service}
-    try:
+    with failing("Error setting up the intention", APIError):
         answer = api.get("/v1/connect/intentions/exact", names)
         if answer.status != 404:
             denies = answer.expect_ok().json().get("Action") == "deny"
             context.say(f"Intention already exists for {pair}" + (", and denies the connection" if denies else ""))
             return 0
         api.put("/v1/connect/intentions/exact", names, b'{"SourceType": "consul", "Action": "allow"}').expect_ok()
-    except APIError as error:
-        return context.complain(f"Error setting up the intention: {error}")
     context.say(f"Successfully set up intention for {pair}")
     return 0
 

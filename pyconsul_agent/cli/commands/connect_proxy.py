@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.sidecars import sidecar_of
@@ -40,10 +41,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(f"==> Invalid log level: {context.text('log-level')}. {valid}")
     api = context.api()
     banner("==> Consul Connect proxy starting...")
-    try:
+    with failing("==> Error preparing configuration", ConfigError):
         options = _options(context, api, banner)
-    except ConfigError as error:
-        return context.complain(f"==> Error preparing configuration: {error}")
     banner("\n==> Log data will now stream in as it occurs:\n")
     logs = LogStream(
         write=write, wall_ns=time.time_ns, format="json" if context.on("log-json") else "modern", level=level
@@ -51,10 +50,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     log = logs.logger("proxy")
     if context.text("pprof-addr"):
         log.warn("-pprof-addr has no effect: it serves Go's profiler")
-    try:
+    with failing("==> Failed running proxy", ConsulError):
         process.run(api.connection, options, log)
-    except ConsulError as error:
-        return context.complain(f"==> Failed running proxy: {error}")
     banner("==> Consul Connect proxy shutdown")
     return 0
 

@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
@@ -43,10 +44,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if arguments:
         return context.complain("==> debug: Too many arguments provided, expected 0")
     api = context.api()
-    try:
+    with failing("==> Capture validation failed", _CannotCapture):
         capture = _Capture(context, api)
-    except _CannotCapture as error:
-        return context.complain(f"==> Capture validation failed: {error}")
     return capture.run()
 
 

@@ -5,39 +5,36 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
+
+
+def filters_of(context: Context) -> dict[str, str]:
+    """The flags that say who takes an event, as its query. Raises Failure."""
+    query = {flag: context.text(flag) for flag in ("node", "service", "tag") if context.text(flag)}
+    for flag, pattern in query.items():
+        with failing(f"Failed to compile {flag} filter regexp", BadRegexp):
+            compile_regexp(pattern)
+    if "tag" in query and "service" not in query:
+        raise Failure("Cannot provide tag filter without service filter.")
+    return query
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Fire it and print its id."""
     name = context.text("name")
     if not name:
-        context.err.write(f"Event name must be specified\n\n{context.usage}")
-        return 1
-    for flag in ("node", "service", "tag"):
-        try:
-            if context.text(flag):
-                compile_regexp(context.text(flag))
-        except BadRegexp as error:
-            return context.complain(f"Failed to compile {flag} filter regexp: {error}")
-    if context.text("tag") and not context.text("service"):
-        return context.complain("Cannot provide tag filter without service filter.")
+        return context.misused("Event name must be specified")
+    query = filters_of(context)
     if len(arguments) > 1:
-        context.err.write(f"Too many command line arguments.\n\n{context.usage}")
-        return 1
+        return context.misused("Too many command line arguments.")
     api = context.api()
-    try:
-        api.get("/v1/agent/self").expect_ok()
-    except APIError as error:
-        return context.complain(f"Error querying Consul agent: {error}")
-    query = {flag: context.text(flag) for flag in ("node", "service", "tag") if context.text(flag)}
+    api.perform("Error querying Consul agent", "GET", "/v1/agent/self")
     payload = arguments[0].encode("utf-8", "surrogateescape") if arguments else None
-    try:
+    with failing("Error firing event", APIError):
         fired = api.put(f"/v1/event/fire/{name}", query, payload).expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error firing event: {error}")
     context.say(f"Event ID: {fired.get('ID', '')}")
     return 0
 

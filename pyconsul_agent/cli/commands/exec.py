@@ -19,11 +19,11 @@ from typing import Any
 
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.event import filters_of
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.wire.go.gotypes import parse_duration
-from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 EVENT = "_rexec"
 SESSION_TTL = "15s"
@@ -31,7 +31,6 @@ RENEW_S = 5.0
 SOMETHING_FAILED = 2
 SCRIPT_BYTES_MAX = 384 * 1024
 """A script must fit into one value of the store, in base64."""
-FILTERS = ("node", "service", "tag")
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -46,21 +45,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     else:
         words = []
     if not command and not script and not words:
-        context.err.write(f"Must specify a command to execute\n\n{context.usage}")
-        return 1
-    for flag in FILTERS:
-        try:
-            if context.text(flag):
-                compile_regexp(context.text(flag))
-        except BadRegexp as error:
-            return context.complain(f"Failed to compile {flag} filter regexp: {error}")
-    if context.text("tag") and not context.text("service"):
-        return context.complain("Cannot provide tag filter without service filter.")
+        return context.misused("Must specify a command to execute")
+    filters_of(context)
     api = context.api()
-    try:
-        config = api.get("/v1/agent/self").expect_ok().json()["Config"]
-    except APIError as error:
-        return context.complain(f"Error querying Consul agent: {error}")
+    config = api.read("Error querying Consul agent", "/v1/agent/self")["Config"]
     spec = {
         "Command": command,
         "Args": words or None,
@@ -182,7 +170,7 @@ class _Job:
 
     def _fire(self) -> str:
         payload = json.dumps({"Prefix": self._prefix, "Session": self._session}, separators=(",", ":")).encode()
-        query = {flag: self._context.text(flag) for flag in FILTERS if self._context.text(flag)}
+        query = filters_of(self._context)
         return str(self._api.put(f"/v1/event/fire/{EVENT}", query, payload).expect_ok().json()["ID"])
 
     # --- what the nodes say ----------------------------------------------------------------------------------------

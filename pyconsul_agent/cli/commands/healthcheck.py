@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
 
@@ -59,10 +60,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if address == address_file.NO_HTTP:
         context.say("this agent has no HTTP API")
         return 0
-    try:
+    with failing(address, OSError, ValueError):
         context.say(first_line(address, TIMEOUT_S))
-    except (OSError, ValueError) as error:
-        return context.complain(f"{address}: {error}")
     return 0
 
 

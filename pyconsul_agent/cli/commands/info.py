@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.http_api import APIError
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -14,10 +13,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.info(context, address)
-    try:
-        stats = context.api().get("/v1/agent/self").expect_ok().json().get("Stats")
-    except APIError as error:
-        return context.complain(f"Error querying agent: {error}")
+    stats = context.api().read("Error querying agent", "/v1/agent/self").get("Stats")
     if not isinstance(stats, dict):
         return context.complain("Agent response did not contain 'Stats' key")
     for group, values in sorted(stats.items()):

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, Response
 from pyconsul_agent.cli.tables import columnize
@@ -35,17 +36,14 @@ def run_create(context: Context, arguments: Sequence[str]) -> int:
     """Make intentions one after the other; stops at the first error."""
     if context.on("allow") and context.on("deny"):
         return context.complain("Only one of -allow or -deny may be specified.")
-    try:
+    with failing("Error", ValueError):
         rows = [_from_file(path) for path in arguments] if context.on("file") else [_from_arguments(context, arguments)]
-    except ValueError as error:
-        return context.complain(f"Error: {error}")
     api = context.api()
     for row in rows:
-        code = _replaced(context, api, row) if context.on("replace") else None
-        if code is None:
-            code = _created(context, api, row)
-        if code:
-            return code
+        if not (context.on("replace") and _replaced(api, row)):
+            body = json.dumps(row).encode()
+            api.perform(f"Error creating intention {quote(_words(row))}", "POST", PATH, None, body)
+            context.say(f"Created: {_words(row)}")
     return 0
 
 
@@ -84,33 +82,19 @@ def _from_file(path: str) -> Row:
     return row
 
 
-def _replaced(context: Context, api: API, row: Row) -> int | None:
-    """The exit code after an intention between the same names was replaced; None when there is none."""
+def _replaced(api: API, row: Row) -> bool:
+    """Replace the intention between the same names; False when there is none. Raises Failure."""
     source, destination = _name(row, "Source"), _name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
-    try:
+    with failing(f"Error looking up intention for replacement with {names}", APIError):
         known = _exact(api, source, destination)
-    except APIError as error:
-        return context.complain(f"Error looking up intention for replacement with {names}: {error}")
     if known is None:
-        return None
+        return False
     path, query = f"{PATH}/exact", {"source": source, "destination": destination}
     if known.get("ID"):  # one that was written by its names has none
         row["ID"], path, query = known["ID"], f"{PATH}/{known['ID']}", {}
-    try:
-        api.put(path, query, json.dumps(row).encode()).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error replacing intention with {names}: {error}")
-    return 0
-
-
-def _created(context: Context, api: API, row: Row) -> int:
-    try:
-        api.request("POST", PATH, None, json.dumps(row).encode()).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error creating intention {quote(_words(row))}: {error}")
-    context.say(f"Created: {_words(row)}")
-    return 0
+    api.perform(f"Error replacing intention with {names}", "PUT", path, query, json.dumps(row).encode())
+    return True
 
 
 # --- reads ---------------------------------------------------------------------------------------------------------
@@ -121,10 +105,8 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) not in (1, 2):
         return context.complain("command requires exactly 1 or 2 arguments")
     api = context.api()
-    try:
+    with failing("Error reading the intention", APIError):
         row = _exact(api, *arguments) if len(arguments) == 2 else _found(api.get(f"{PATH}/{arguments[0]}"))
-    except APIError as error:
-        return context.complain(f"Error reading the intention: {error}")
     if row is None and len(arguments) == 2:
         return context.complain(
             f"Intention not found with source {quote(arguments[0])} and destination {quote(arguments[1])}"
@@ -177,10 +159,8 @@ def _object(value: Any) -> Row:
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Show all, those of higher precedence first."""
-    try:
+    with failing("Failed to retrieve the intentions list", APIError):
         rows = [_object(row) for row in context.api().get(PATH).expect_ok().json() or ()]
-    except APIError as error:
-        return context.complain(f"Failed to retrieve the intentions list: {error}")
     if not rows:
         context.complain("There are no intentions.")
         return 2
@@ -197,11 +177,9 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
     if context.on("source") and context.on("destination"):
         return context.complain("Error: only one of -source or -destination may be specified")
     query = {"by": "source" if context.on("source") else "destination", "name": arguments[0]}
-    try:
+    with failing("Error matching the connection", APIError):
         matches = _object(context.api().get(f"{PATH}/match", query).expect_ok().json())
         rows = [_object(row) for row in matches.get(arguments[0]) or ()]
-    except APIError as error:
-        return context.complain(f"Error matching the connection: {error}")
     for row in rows:
         context.say(_words(row))
     return 0
@@ -232,10 +210,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     path, query = f"{PATH}/{arguments[0]}", {}
     if len(arguments) == 2:
         path, query = f"{PATH}/exact", {"source": arguments[0], "destination": arguments[1]}
-    try:
-        context.api().request("DELETE", path, query).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error deleting the intention: {error}")
+    context.api().perform("Error deleting the intention", "DELETE", path, query)
     context.say("Intention deleted.")
     return 0
 

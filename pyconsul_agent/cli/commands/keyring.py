@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 
@@ -39,14 +40,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if address := context.rpc_address():
         return _legacy(context, address, action)
     query = {"relay-factor": str(context.number("relay-factor"))} if context.number("relay-factor") else {}
-    try:
+    with failing("error", APIError):
         if action in LISTS:
             return _list(context, action, query)
         method, text = CHANGES[action]
         context.say(f"==> {text}")
         context.api().request(method, PATH, query, _body(context.text(action))).expect_ok()
-    except APIError as error:
-        return context.complain(f"error: {error}")
     return 0
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.tables import tab_stops
@@ -21,17 +22,12 @@ STDIN_BYTES_MAX = 512 * 1024 * 1024
 Pair = Mapping[str, Any]
 
 
-class _DataError(Exception):
-    """DATA cannot be had."""
-
-
 # --- get -----------------------------------------------------------------------------------------------------------
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """One value, a tree, or the keys of a tree."""
-    if len(arguments) > 1:
-        return context.complain(f"Too many arguments (expected 1, got {len(arguments)})")
+    at_most(arguments, 1)
     key = arguments[0].removeprefix("/") if arguments else ""
     many = context.on("recurse") or context.on("keys")
     if not key and not many:
@@ -107,10 +103,7 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     if (context.on("acquire") or context.on("release")) and not session:
         return context.complain("Error! Missing -session (required with -acquire and -release)")
     key = arguments[0]
-    try:
-        data = _data(context, arguments[1]) if len(arguments) == 2 else b""
-    except _DataError as error:
-        return context.complain(f"Error! {error}")
+    data = _data(context, arguments[1]) if len(arguments) == 2 else b""
     if context.on("base64"):
         data = _decoded(context, data)
     query = {"flags": str(context.number("flags"))} if context.number("flags") else {}
@@ -129,10 +122,7 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
         texts = (f"Success! Data written to: {key}", "")
     if key.startswith("/"):
         return context.complain(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
-    try:
-        written = _is_true(context.api().put(f"/v1/kv/{key}", query, data).expect_ok().body)
-    except APIError as error:
-        return context.complain(f"Error! Failed writing data: {error}")
+    written = _is_true(context.api().perform("Error! Failed writing data", "PUT", f"/v1/kv/{key}", query, data))
     if not written and texts[1]:
         return context.complain(texts[1])
     context.say(texts[0])
@@ -142,12 +132,8 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
 def _data(context: Context, text: str) -> bytes:
     """DATA: literal, `@file`, or `-` for stdin."""
     if text.startswith("@"):
-        try:
-            with open(text[1:], "rb") as file:
-                return file.read()
-        except OSError as error:
-            reason = (error.strerror or "").lower()
-            raise _DataError(f"Failed to read file: open {text[1:]}: {reason}") from None
+        with opening("Error! Failed to read file: "), open(text[1:], "rb") as file:
+            return file.read()
     if text == "-":
         return context.stdin.read(STDIN_BYTES_MAX)
     return text.encode("utf-8", "surrogateescape")
@@ -171,8 +157,7 @@ def _is_true(body: bytes) -> bool:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete a key, or a tree."""
-    if len(arguments) > 1:
-        return context.complain(f"Error! Too many arguments (expected 1, got {len(arguments)})")
+    at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
     index = context.number("modify-index")
     if not key and not context.on("recurse"):
@@ -184,12 +169,9 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     if context.on("cas") and context.on("recurse"):
         return context.complain("Cannot specify both -cas and -recurse!")
     query = {"recurse": ""} if context.on("recurse") else {"cas": str(index)} if context.on("cas") else {}
-    try:
-        answer = context.api().request("DELETE", f"/v1/kv/{key}", query).expect_ok()
-    except APIError as error:
-        what = "prefix" if context.on("recurse") else "key"
-        return context.complain(f"Error! Did not delete {what} {key}: {error}")
-    if context.on("cas") and not _is_true(answer.body):
+    what = "prefix" if context.on("recurse") else "key"
+    answer = context.api().perform(f"Error! Did not delete {what} {key}", "DELETE", f"/v1/kv/{key}", query)
+    if context.on("cas") and not _is_true(answer):
         return context.complain(f"Error! Did not delete key {key}: CAS failed")
     context.say(f"Success! Deleted {'keys with prefix' if context.on('recurse') else 'key'}: {key}")
     return 0
@@ -200,14 +182,13 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
     """A tree as JSON."""
-    if len(arguments) > 1:
-        return context.complain(f"Error! Too many arguments (expected 1, got {len(arguments)})")
+    at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
-    try:
-        with Progress(context.err, "Exporting", shown=not context.out.isatty()) as progress:
-            pairs = _read(context.api(), key, {"recurse": ""}, progress.add) or []
-    except APIError as error:
-        return context.complain(f"Error querying Consul agent: {error}")
+    with (
+        failing("Error querying Consul agent", APIError),
+        Progress(context.err, "Exporting", shown=not context.out.isatty()) as progress,
+    ):
+        pairs = _read(context.api(), key, {"recurse": ""}, progress.add) or []
     exported = [{"key": p["Key"], "flags": p["Flags"], "value": p.get("Value") or ""} for p in pairs]
     text = json.dumps(exported, indent="\t", ensure_ascii=False)
     for character in "<>&\u2028\u2029":
@@ -229,17 +210,11 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     """Write what `kv export` printed, or `/v1/kv/?recurse` answered. Stops at the first key that cannot be written."""
     if not arguments:
         return context.complain("Error! Missing DATA argument")
-    if len(arguments) > 1:
-        return context.complain(f"Error! Too many arguments (expected 1, got {len(arguments)})")
-    try:
-        data = _data(context, arguments[0])
-        if not data:
-            raise _DataError("Empty DATA argument")
+    at_most(arguments, 1, "Error! ")
+    if not (data := _data(context, arguments[0])):
+        return context.complain("Error! Empty DATA argument")
+    with failing("Cannot unmarshal data", ValueError, DecodeError):
         entries = _entries(data)
-    except _DataError as error:
-        return context.complain(f"Error! {error}")
-    except (ValueError, DecodeError) as error:
-        return context.complain(f"Cannot unmarshal data: {error}")
     api = context.api()
     prefix = context.text("prefix").rstrip("/")
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
@@ -262,10 +237,8 @@ def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
 
     added = changed = 0
     for key, entry in entries.items():
-        try:
+        with failing(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
             value, present = from_base64(entry.value), _present(api, key)
-        except (ValueError, APIError) as error:
-            return context.complain(f"Error! Cannot compare key {printable(key)}: {error}")
         old, flags = (base64.b64decode(present["Value"] or ""), present["Flags"]) if present else (b"", 0)
         if present and (old, flags) == (value, entry.flags):
             continue

@@ -12,8 +12,9 @@ from pyconsul_agent.api.errors import LockConflict, LockTimeout, RequestFailed
 from pyconsul_agent.api.holds import SEMAPHORE_KEY, Hold, LockHold, SemaphoreHold, Terms
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.process_group import TICK_S, ProcessGroup
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.errors import ConsulError
@@ -53,16 +54,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Number for 'monitor-retry' must be >= 0")
     prefix, words = arguments[0].removeprefix("/"), arguments[1:]
     api = context.api()
-    try:
-        api.get("/v1/agent/self").expect_ok()
-    except APIError as error:
-        return context.complain(f"Error querying Consul agent: {error}")
+    api.perform("Error querying Consul agent", "GET", "/v1/agent/self")
     name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
     terms = Terms(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
-    try:
+    with failing("Lock setup failed", ValueError):
         one_run = _Run(context, api, prefix, limit, terms)
-    except ValueError as error:
-        return context.complain(f"Lock setup failed: {error}")
     return one_run.run(words)
 
 

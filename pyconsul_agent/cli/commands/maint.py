@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.wire.go.gotypes import quote
 
 NODE_CHECK = "_node_maintenance"
@@ -29,24 +29,16 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     query = {"enable": "true" if enable else "false"}
     if enable:
         query["reason"] = context.text("reason")
-    try:
-        api.put(f"/v1/agent/service/maintenance/{service}" if service else "/v1/agent/maintenance", query).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error {'enabling' if enable else 'disabling'} {what} maintenance: {error}")
+    path = f"/v1/agent/service/maintenance/{service}" if service else "/v1/agent/maintenance"
+    api.perform(f"Error {'enabling' if enable else 'disabling'} {what} maintenance", "PUT", path, query)
     named = f" for {quote(service)}" if service else ""
     context.say(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
     return 0
 
 
 def _show(context: Context, api: API) -> int:
-    try:
-        node = api.get("/v1/agent/self").expect_ok().json()["Config"]["NodeName"]
-    except APIError as error:
-        return context.complain(f"Error querying Consul agent: {error}")
-    try:
-        checks = api.get("/v1/agent/checks").expect_ok().json() or {}
-    except APIError as error:
-        return context.complain(f"Error getting checks: {error}")
+    node = api.read("Error querying Consul agent", "/v1/agent/self")["Config"]["NodeName"]
+    checks = api.read("Error getting checks", "/v1/agent/checks") or {}
     for check_id, check in sorted(checks.items()):
         if check_id == NODE_CHECK:
             context.say(f"Node:\n  Name:   {node}\n  Reason: {check['Notes']}\n")

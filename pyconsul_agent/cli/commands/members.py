@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colored, paint
@@ -21,12 +22,9 @@ STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b",
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the table; exit code 2 when no member is left to show."""
-    from pyconsul_agent.cli.http_api import APIError
 
-    try:
+    with failing("Failed to compile status regexp", BadRegexp):
         wanted = _status_test(context.text("status"))
-    except BadRegexp as error:
-        return context.complain(f"Failed to compile status regexp: {error}")
     if address := context.rpc_address():
         if context.text("filter"):
             return context.complain("-filter needs the HTTP API: the legacy RPC has no filters")
@@ -38,10 +36,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         query["filter"] = expression
     if context.on("wan"):
         query["wan"] = "1"
-    try:
-        members = context.api().get("/v1/agent/members", query).expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error retrieving members: {error}")
+    members = context.api().read("Error retrieving members", "/v1/agent/members", query)
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
     if not shown:
         return NOTHING_TO_SHOW

@@ -13,8 +13,7 @@ from pyconsul_agent.wire.cloud_join import NOT_FOR_JOIN, is_cloud
 def run_join(context: Context, addresses: Sequence[str]) -> int:
     """Join each address; success when one of them answered."""
     if not addresses:
-        context.err.write(f"At least one address to join must be specified.\n\n{context.usage}")
-        return 1
+        return context.misused("At least one address to join must be specified.")
     if any(map(is_cloud, addresses)):
         return context.complain(NOT_FOR_JOIN)
     if address := context.rpc_address():
@@ -46,10 +45,7 @@ def run_leave(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.leave(context, address)
-    try:
-        context.api().put("/v1/agent/leave").expect_ok()
-    except APIError as error:
-        return context.complain(f"Error leaving: {error}")
+    context.api().perform("Error leaving", "PUT", "/v1/agent/leave")
     context.say("Graceful leave complete")
     return 0
 
@@ -57,8 +53,7 @@ def run_leave(context: Context, arguments: Sequence[str]) -> int:
 def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
     """Turn a failed member into a left one."""
     if len(nodes) != 1:
-        context.err.write(f"A single node name must be specified to force leave.\n\n{context.usage}")
-        return 1
+        return context.misused("A single node name must be specified to force leave.")
     if address := context.rpc_address():
         from pyconsul_agent.cli import legacy
 
@@ -66,10 +61,7 @@ def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
             return context.complain("-wan needs the HTTP API")
         return legacy.force_leave(context, address, nodes[0])
     query = {name: "1" for name in ("prune", "wan") if context.on(name)}
-    try:
-        context.api().put(f"/v1/agent/force-leave/{nodes[0]}", query).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error force leaving: {error}")
+    context.api().perform("Error force leaving", "PUT", f"/v1/agent/force-leave/{nodes[0]}", query)
     return 0
 
 
@@ -79,10 +71,7 @@ def run_reload(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.reload(context, address)
-    try:
-        context.api().put("/v1/agent/reload").expect_ok()
-    except APIError as error:
-        return context.complain(f"Error reloading: {error}")
+    context.api().perform("Error reloading", "PUT", "/v1/agent/reload")
     context.say("Configuration reload triggered")
     return 0
 

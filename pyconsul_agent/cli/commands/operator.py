@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
@@ -12,10 +13,9 @@ from pyconsul_agent.cli.tables import columnize
 
 def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
     """Print raft's configuration in its own order."""
-    try:
-        servers = context.api().get("/v1/operator/raft/configuration").expect_ok().json()["Servers"]
-    except APIError as error:
-        return context.complain(f"Error getting peers: Failed to retrieve raft configuration: {error}")
+    servers = context.api().read(
+        "Error getting peers: Failed to retrieve raft configuration", "/v1/operator/raft/configuration"
+    )["Servers"]
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
     for server in servers:
         state = "leader" if server["Leader"] else "follower"
@@ -34,10 +34,7 @@ def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:
     if address and identity:
         return context.complain("Error removing peer: cannot give both an address and id")
     name, value = ("address", address) if address else ("id", identity)
-    try:
-        context.api().request("DELETE", "/v1/operator/raft/peer", {name: value}).expect_ok()
-    except APIError as error:
-        return context.complain(f"Error removing peer: {error}")
+    context.api().perform("Error removing peer", "DELETE", "/v1/operator/raft/peer", {name: value})
     context.say(f'Removed peer with {name} "{value}"')
     return 0
 
@@ -47,10 +44,8 @@ def run_transfer_leader(context: Context, arguments: Sequence[str]) -> int:
     if arguments:
         return context.complain("Too many arguments (expected 0): name the server with -id")
     query = {"id": context.text("id")} if context.text("id") else {}
-    try:
+    with failing("Error transferring leadership", APIError):
         reply = context.api().request("POST", "/v1/operator/raft/transfer-leader", query).expect_ok().json()
-    except APIError as error:
-        return context.complain(f"Error transferring leadership: {error}")
     if not reply["Success"]:
         return context.complain("Error transferring leadership: the leader reports no success")
     context.say("Success")

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.query.near import distance_s
@@ -18,20 +19,15 @@ Found = Mapping[str, Any] | None
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the estimate."""
     if len(arguments) not in (1, 2):
-        context.err.write(f"One or two node names must be specified\n\n{context.usage}")
-        return 1
+        return context.misused("One or two node names must be specified")
     api, names, wan = context.api(), list(arguments), context.on("wan")
-    try:
+    with failing("Unable to look up agent info", APIError):
         if len(names) == 1:
             names.append(_own_name(api, wan))
-    except APIError as error:
-        return context.complain(f"Unable to look up agent info: {error}")
     if wan and any(name.count(".") != 1 for name in names):
         return context.complain("Node names must be specified as <node name>.<datacenter> with -wan")
-    try:
+    with failing("Error getting coordinates", APIError):
         found = _in_wan(api, names) if wan else _in_lan(api, names)
-    except APIError as error:
-        return context.complain(f"Error getting coordinates: {error}")
     for name, coordinate in zip(names, found, strict=True):
         if coordinate is None:
             return context.complain(f"Could not find a coordinate for node {quote(name)}")

@@ -8,6 +8,7 @@ from dataclasses import fields, is_dataclass
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import ConfigError
@@ -35,22 +36,19 @@ def run_register(context: Context, files: Sequence[str]) -> int:
     api = context.api()
     for service in services:
         name = str(service.get("Name", ""))
-        try:
-            api.put("/v1/agent/service/register", None, json.dumps(service).encode()).expect_ok()
-        except APIError as error:
-            return context.complain(f"Error registering service {quote(name)}: {error}")
+        body = json.dumps(service).encode()
+        api.perform(f"Error registering service {quote(name)}", "PUT", "/v1/agent/service/register", body=body)
         context.say(f"Registered service: {name}")
     return 0
 
 
 def _from_flags(context: Context) -> Body:
     """What the flags say. Raises ValueError for an address that is none."""
-    tags = context.values["tag"]
     body: Body = {
         "Kind": context.text("kind"),
         "ID": context.text("id"),
         "Name": context.text("name"),
-        "Tags": tags if isinstance(tags, list) else [],
+        "Tags": context.several("tag"),
         "Port": context.number("port"),
         "Address": context.text("address"),
         "SocketPath": context.text("socket"),
@@ -115,10 +113,8 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         return context.complain("Service deregistration requires at least one argument or -id.")
     if files and identity:
         return context.complain("Service deregistration requires arguments or -id, not both.")
-    try:
+    with failing("Error", ConfigError):
         services = list(_from_files(context, files)) if files else [{"ID": identity}]
-    except ConfigError as error:
-        return context.complain(f"Error: {error}")
     api = context.api()
     for service in services:
         each = str(service.get("ID") or service.get("Name", ""))

@@ -11,6 +11,7 @@ from typing import IO
 from urllib.parse import quote
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.sealed_ca import ArchivedCA, new_key_text, read_key
@@ -36,18 +37,14 @@ CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 def run_save(context: Context, arguments: Sequence[str]) -> int:
     """Save to the named file."""
-    path = _file_of(context, arguments)
-    if not path:
-        return 1
+    path = _file_of(arguments)
     if context.on("ca-in-clear") and context.text("ca-key-file"):
         return context.complain(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
         if unknown := [part for part in parts if part not in NAME_PARTS]:
             return context.complain(f"-append-filename cannot have {unknown[0]!r}: it takes {', '.join(NAME_PARTS)}")
-        try:
+        with failing("Error querying Consul agent for -append-filename", APIError):
             path = _appended(context.api(), path, parts, context.text("datacenter"))
-        except APIError as error:
-            return context.complain(f"Error querying Consul agent for -append-filename: {error}")
     return save_to(context, path, hints=context.err.isatty())  # scripts see only what Consul prints
 
 
@@ -113,24 +110,20 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
 
 def run_restore(context: Context, arguments: Sequence[str]) -> int:
     """Send an archive."""
-    path = _file_of(context, arguments)
-    if not path:
-        return 1
-    try:
+    path = _file_of(arguments)
+    with opening("Error opening snapshot file: "):
         file = open(path, "rb")  # noqa: SIM115 -- closed below
-    except OSError as error:
-        return context.complain(f"Error opening snapshot file: {_words(error)}")
     with file, ExitStack() as temporary:
         try:
             sent = _unsealed(context, file, path, temporary)
         except (OSError, ValueError) as error:
             reason = _words(error) if isinstance(error, OSError) else error
             return context.complain(f"Error decrypting Connect's CA with {_key_path(context, path)}: {reason}")
-        try:
-            with Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress:
-                context.api().upload("/v1/snapshot", Counted(sent, progress)).expect_ok()
-        except APIError as error:
-            return context.complain(f"Error restoring snapshot: {error}")
+        with (
+            failing("Error restoring snapshot", APIError),
+            Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
+        ):
+            context.api().upload("/v1/snapshot", Counted(sent, progress)).expect_ok()
     context.say("Restored snapshot")
     return 0
 
@@ -149,23 +142,15 @@ def _with_state(
     context: Context, arguments: Sequence[str], show: Callable[[Context, SnapshotMeta, Iterator[bytes]], int]
 ) -> int:
     """Verify the whole archive, then hand its state to `show`."""
-    path = _file_of(context, arguments)
-    if not path:
-        return 1
-    try:
+    path = _file_of(arguments)
+    with opening("Error opening snapshot file: "):
         file = open(path, "rb")  # noqa: SIM115 -- closed below
-    except OSError as error:
-        return context.complain(f"Error opening snapshot file: {_words(error)}")
     with file, tempfile.TemporaryFile() as state:
-        try:
+        with failing("Error reading snapshot", DecodeError, OSError):
             meta = _read(file, state.write)
-        except (DecodeError, OSError) as error:
-            return context.complain(f"Error reading snapshot: {error}")
         state.seek(0)
-        try:
+        with failing("Error extracting snapshot data", DecodeError):
             return show(context, meta, _pieces(state))
-        except DecodeError as error:
-            return context.complain(f"Error extracting snapshot data: {error}")
 
 
 def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
@@ -251,14 +236,11 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
 # --- files -----------------------------------------------------------------------------------------------------
 
 
-def _file_of(context: Context, arguments: Sequence[str]) -> str:
-    """The one argument; empty, with the complaint made, when it is missing or not alone."""
-    if not arguments:
-        context.complain("Missing FILE argument")
-        return ""
-    if len(arguments) > 1:
-        context.complain(f"Too many arguments (expected 1, got {len(arguments)})")
-        return ""
+def _file_of(arguments: Sequence[str]) -> str:
+    """The one argument. Raises Failure when it is missing or not alone."""
+    at_most(arguments, 1)
+    if not any(arguments):
+        raise Failure("Missing FILE argument")
     return arguments[0]
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pyconsul_agent.cli.certificates import Refused, make_authority, sign
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import naming
 
@@ -42,11 +43,8 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
         )
     except (Refused, ValueError) as error:
         return context.complain(str(error))
-    try:
-        _save(context, certificate, pem, 0o644)
-        _save(context, key, key_pem, 0o600)
-    except OSError as error:
-        return context.complain(f"open {error.filename}: {(error.strerror or '').lower()}")
+    _save(context, certificate, pem, 0o644)
+    _save(context, key, key_pem, 0o600)
     return 0
 
 
@@ -69,13 +67,10 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Could not find a filename that doesn't already exist")
     ca_name = context.text("ca").replace("#DOMAIN#", domain, 1)
     ca_key_name = context.text("key").replace("#DOMAIN#", domain, 1)
-    try:
-        what = "CA"
+    with opening("Error reading CA: "):
         ca = Path(ca_name).read_bytes()
-        what = "CA key"
+    with opening("Error reading CA key: "):
         ca_key = Path(ca_key_name).read_bytes()
-    except OSError as error:
-        return context.complain(f"Error reading {what}: open {error.filename}: {(error.strerror or '').lower()}")
     if kind == "server":
         context.say(SERVER_WARNING)
     context.say(f"==> Using {ca_name} and {ca_key_name}")
@@ -87,11 +82,8 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
         )  # fmt: skip
     except (Refused, ValueError) as error:
         return context.complain(str(error))
-    try:
-        _save(context, certificate, pem, 0o644)
-        _save(context, key, key_pem, 0o600)
-    except OSError as error:
-        return context.complain(f"open {error.filename}: {(error.strerror or '').lower()}")
+    _save(context, certificate, pem, 0o644)
+    _save(context, key, key_pem, 0o600)
     return 0
 
 
@@ -108,8 +100,7 @@ def _free_names(prefix: str) -> tuple[str, str]:
 
 def _save(context: Context, name: str, data: bytes, mode: int) -> None:
     """A new file: what is there already is never overwritten, and a key is at no time readable by others."""
-    descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with naming(name), os.fdopen(descriptor, "wb") as file:
+    with opening(), naming(name), os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
     context.say(f"==> Saved {name}")
 

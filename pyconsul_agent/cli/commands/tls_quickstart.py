@@ -77,12 +77,10 @@ def _write_authority(folder: Path, authority: Pair) -> None:
 
 
 def _signed(context: Context, kind: str, authority: Pair) -> Pair:
-    further = [context.values[name] for name in ("additional-dnsname", "additional-ipaddress")]
-    dns, addresses = (value if isinstance(value, list) else [] for value in further)
     return sign(
         kind, *authority,
         days=context.number("days"), datacenter=context.text("dc"), domain=context.text("domain"),
-        dns=dns, addresses=addresses,
+        dns=context.several("additional-dnsname"), addresses=context.several("additional-ipaddress"),
     )  # fmt: skip
 
 

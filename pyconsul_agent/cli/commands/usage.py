@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import tab_stops
@@ -22,13 +23,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if context.on("billable") and context.on("connect"):
         return context.complain("Cannot specify both -billable and -connect")
     query = {"global": ""} if context.on("all-datacenters") else {}
-    try:
+    with failing("Error fetching usage information", APIError):
         answer = context.api().get("/v1/operator/usage", query)
         if answer.status == 404:
             return context.complain(f"The agent needs present_version {first_with('operator_usage')} or later for this")
         usage = dict(sorted(answer.expect_ok().json()["Usage"].items()))
-    except APIError as error:
-        return context.complain(f"Error fetching usage information: {error}")
     sections = [] if context.on("connect") else [_summary(usage), _billable(usage), _nodes(usage)]
     if not context.on("billable"):
         sections.append(_connect(usage))

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import ConfigError
 
@@ -37,10 +38,8 @@ def run(context: Context, paths: Sequence[str]) -> int:
     """Say whether the files are valid."""
     if not paths:
         return context.complain("Must specify at least one config file or directory")
-    try:
+    with failing("Config validation failed", ConfigError):
         warnings = warnings_of(context, paths, context.text("config-format"))
-    except ConfigError as error:
-        return context.complain(f"Config validation failed: {error}")
     if not context.on("quiet"):
         for warning in warnings:
             context.complain(warning)
@@ -50,18 +49,12 @@ def run(context: Context, paths: Sequence[str]) -> int:
 
 def run_configtest(context: Context, arguments: Sequence[str]) -> int:
     """The 0.5 form: silent when valid."""
-    paths = [str(path) for flag in ("config-file", "config-dir") for path in _list(context.values[flag])]
+    paths = [path for flag in ("config-file", "config-dir") for path in context.several(flag)]
     if not paths:
         return context.complain("Must specify config using -config-file or -config-dir")
-    try:
+    with failing("Config validation failed", ConfigError):
         warnings_of(context, paths, "")
-    except ConfigError as error:
-        return context.complain(f"Config validation failed: {error}")
     return 0
-
-
-def _list(value: object) -> list[object]:
-    return value if isinstance(value, list) else []
 
 
 VALIDATE = Command(

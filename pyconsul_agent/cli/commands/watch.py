@@ -11,6 +11,7 @@ from typing import Any
 
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.version import PRESENTABLE, first_with
@@ -29,14 +30,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Without a program: print once. With one: go on until it fails or a signal comes."""
     kind = context.text("type")
     if not kind:
-        context.err.write(f"Watch type must be specified\n\n{context.usage}")
-        return 1
+        return context.misused("Watch type must be specified")
     definition: dict[str, Any] = {"type": kind, **{name: context.text(name) for name in TEXTS if context.text(name)}}
     if context.text("passingonly"):
-        try:
+        with failing("Failed to parse passingonly flag", ValueError):
             definition["passingonly"] = parse_bool(context.text("passingonly"))
-        except ValueError as error:
-            return context.complain(f"Failed to parse passingonly flag: {error}")
     if context.on("stale"):
         definition["stale"] = True
     if tags := context.values["tag"]:

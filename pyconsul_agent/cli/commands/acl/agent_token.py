@@ -6,12 +6,8 @@ import json
 from collections.abc import Sequence
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.shared import (
-    Failure,
-    command,
-    filled_data_of,
-)
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.commands.acl.shared import command, filled_data_of
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.wire.go.gotypes import quote
 
 TYPES = {
@@ -41,10 +37,7 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     if not secret.isprintable():  # such as the whole output of `acl token create`
         raise Failure("Error! The token has several lines or control characters; give the SecretID alone")
     body = json.dumps({"Token": secret}).encode()
-    try:
-        context.api().put(f"/v1/agent/token/{TYPES[kind]}", body=body).expect_ok()
-    except APIError as error:
-        raise Failure(f"Failed to set ACL token {quote(kind)}: {error}") from None
+    context.api().perform(f"Failed to set ACL token {quote(kind)}", "PUT", f"/v1/agent/token/{TYPES[kind]}", body=body)
     context.say(f"ACL token {quote(kind)} set successfully")
 
 

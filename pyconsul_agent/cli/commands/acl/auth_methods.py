@@ -11,7 +11,6 @@ from pyconsul_agent.cli.commands.acl.shared import (
     DESCRIPTION,
     NO_MERGE,
     OUTPUT,
-    Failure,
     Row,
     ask,
     command,
@@ -20,6 +19,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     given,
     required,
 )
+from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, quote
 
@@ -72,10 +72,8 @@ def _changed(context: Context, method: Row) -> Row:
 
 
 def _config(context: Context) -> Row:
-    try:
+    with failing("Error parsing JSON configuration file", ValueError, RecursionError):
         config = json.loads(data_of(context, context.text("config"), "Error loading configuration file: "))
-    except (ValueError, RecursionError) as error:
-        raise Failure(f"Error parsing JSON configuration file: {error}") from None
     if not isinstance(config, dict):
         raise Failure("Error parsing JSON configuration file: expected an object")
     return config

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.shared import POLICY, ROLE, Failure, Kind, Row, file_text
+from pyconsul_agent.cli.commands.acl.shared import POLICY, ROLE, Kind, Row, file_text
+from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import language_of, read
@@ -86,11 +87,9 @@ def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
         rows.append(_template(name, dict(text.split(":", 1) for text in context.several("var"))))
     if path := context.text(file_flag):
         text, doubts = file_text(path), list[str]()
-        try:
+        with failing(path, DecodeError):
             blocks = [block for key, block in _items(read(text, language_of(text, "hcl"), doubts)) if _is_block(key)]
             found = [_template(name, each) for name, uses in _items(blocks) for each in _objects(uses)]
-        except DecodeError as error:
-            raise Failure(f"{path}: {error}") from None
         if not found:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')
         for doubt in doubts:

@@ -6,14 +6,9 @@ from collections.abc import Sequence
 
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.shared import (
-    TOKEN,
-    Failure,
-    command,
-    filled_data_of,
-)
+from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, filled_data_of
+from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import DecodeError
 
 TOKEN_SECRET = Flag("token-secret", "bool", "The legacy token is named by its SecretID.")
@@ -25,10 +20,7 @@ def rules_of_token(context: Context, name: str, failed: str) -> str:
         api, path = context.api().with_token(name.strip()), "self"
     else:
         api, path = context.api(), TOKEN.full_id(context, name.strip())
-    try:
-        token = api.get(f"/v1/acl/token/{path}").expect_ok().json()
-    except APIError as error:
-        raise Failure(f"{failed}Error reading token: {error}") from None
+    token = api.read(f"{failed}Error reading token", f"/v1/acl/token/{path}")
     if not token.get("Rules"):
         raise Failure(f"{failed}Token is not a legacy token with rules")
     return str(token["Rules"])
@@ -36,10 +28,8 @@ def rules_of_token(context: Context, name: str, failed: str) -> str:
 
 def translated(rules: str, failed: str) -> str:
     """Legacy rules as those of a policy."""
-    try:
+    with failing(f"{failed}Failed to parse rules", DecodeError):
         return translate(rules)
-    except DecodeError as error:
-        raise Failure(f"{failed}Failed to parse rules: {error}") from None
 
 
 def _translate(context: Context, arguments: Sequence[str]) -> None:

@@ -8,13 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.shared import (
-    Failure,
-    ask,
-    command,
-    file_text,
-    required,
-)
+from pyconsul_agent.cli.commands.acl.shared import ask, command, file_text, required
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 
 

@@ -13,7 +13,6 @@ from pyconsul_agent.cli.commands.acl.shared import (
     NO_MERGE,
     OUTPUT,
     POLICY,
-    Failure,
     Row,
     ask,
     command,
@@ -22,6 +21,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     given,
     required,
 )
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote

@@ -12,7 +12,6 @@ from pyconsul_agent.cli.commands.acl.shared import (
     NO_MERGE,
     OUTPUT,
     ROLE,
-    Failure,
     Row,
     ask,
     command,
@@ -20,6 +19,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     given,
     required,
 )
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.wire.go.gotypes import quote
 

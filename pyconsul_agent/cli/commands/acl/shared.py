@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
-from pyconsul_agent.errors import DecodeError, reason_of
+from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.wire.go.documents import text_of
 from pyconsul_agent.wire.go.gotypes import quote
@@ -28,10 +29,6 @@ DESCRIPTION = Flag("description", "string", "Free text that says what it is for.
 NO_MERGE = Flag("no-merge", "bool", "Replace the whole object: what is not given becomes empty.")
 
 
-class Failure(Exception):
-    """The command ends with this text and exit code 1."""
-
-
 def command(
     usage: str, text: str, work: Callable[[Context, Sequence[str]], None], *flags: Flag, groups: str = "CSN"
 ) -> Command:
@@ -41,10 +38,7 @@ def command(
         # compat: Consul looks at the format after the request, when a new token's secret can no longer be shown.
         if FORMAT in flags and context.text("format") not in FORMATS:
             return context.complain(f"Unknown format: {context.text('format')}")
-        try:
-            work(context, arguments)
-        except Failure as failure:
-            return context.complain(str(failure))
+        work(context, arguments)
         return 0
 
     return Command(f"consul {usage}", text, run, flags, groups)
@@ -98,11 +92,8 @@ def filled_data_of(context: Context, source: str, failed: str) -> str:
 
 def file_text(path: str, failed: str = "") -> str:
     """What a file holds. `failed` goes before an error."""
-    try:
-        with Path(path).open("rb") as file:
-            return _text(file.read(INPUT_BYTES_MAX + 1), failed)
-    except OSError as error:
-        raise Failure(f"{failed}open {reason_of(error)}") from None
+    with opening(failed), Path(path).open("rb") as file:
+        return _text(file.read(INPUT_BYTES_MAX + 1), failed)
 
 
 def _text(data: bytes, failed: str) -> str:

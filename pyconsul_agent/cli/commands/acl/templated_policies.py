@@ -7,14 +7,8 @@ from collections.abc import Sequence
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants, policies
 from pyconsul_agent.cli.commands.acl.output import Layout, json_text, labelled
-from pyconsul_agent.cli.commands.acl.shared import (
-    FORMAT,
-    Failure,
-    Row,
-    ask,
-    command,
-    required,
-)
+from pyconsul_agent.cli.commands.acl.shared import FORMAT, Row, ask, command, required
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.wire.go.gotypes import quote
 

@@ -13,7 +13,6 @@ from pyconsul_agent.cli.commands.acl.shared import (
     FORMAT,
     OUTPUT,
     TOKEN,
-    Failure,
     Row,
     ask,
     command,
@@ -22,6 +21,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     given,
     required,
 )
+from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
@@ -149,11 +149,9 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
 
 def _is_later(context: Context) -> bool:
     """Whether the agent presents a later version than 1.10. Consul 1.10 itself lacks the route."""
-    try:
+    with failing("Error querying Consul agent", APIError):
         answer = context.api().get("/v1/agent/version")
         return answer.status == 200 and not answer.json().get("HumanVersion", "1.10.").startswith("1.10.")
-    except APIError as error:
-        raise Failure(f"Error querying Consul agent: {error}") from None
 
 
 def _clone(context: Context, arguments: Sequence[str]) -> None:
