@@ -10,7 +10,7 @@ from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
-from pyconsul_agent.server.acl.txn import TxnJudge
+from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import check_id_of, check_node, checked_service
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
@@ -191,7 +191,8 @@ class Txn:
                 raise RPCError(problem)
             check_id = check_id_of(check) if op.check.verb in ("set", "cas") else check.check_id or check.name
             # Consul cannot apply this. One without ID that an earlier release has stored can still be deleted.
-            if not (check.node and check_id) and check_key(check.node, check_id) not in self._store.tables.checks.rows:
+            is_vague = op.check.verb in DELETES and not (check.node and check_id)
+            if is_vague and self._store.tables.checks.get(check_key(check.node, check_id)) is None:
                 raise RPCError("check lookup failed: index error: object is missing a value for this index")
             return replace(op, check=replace(op.check, check=replace(check, check_id=check_id)))
         return op
