@@ -11,6 +11,7 @@ from copy import copy
 from dataclasses import field
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from pyconsul_agent.patterns import pattern
 from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.recorder import Cleared, Recorder, Replaced
 from pyconsul_agent.state.table import Table, fold, join
@@ -43,6 +44,7 @@ SINGLETON = b""
 
 KV, CATALOG = "kv", "catalog"
 """Parts of the state whose changes are counted apart, see `Store.version`."""
+_UUID = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _KV_TOUCHES = frozenset({"kvs", "tombstones"})
 _KV_INDEXES = frozenset({b"kvs", b"tombstones"})
 _NOT_OF_KV = frozenset({"nodes", "services", "checks", "coordinates", INDEX_TABLE})
@@ -78,6 +80,8 @@ class OpaqueRecord:
 
 def uuid_key(text: str) -> bytes:
     """A UUID as a key. Raises ValueError with the original's words ("UUID must be 36 characters", ...)."""
+    if _UUID.fullmatch(text):  # the rest takes four times as long
+        return bytes.fromhex(text.replace("-", ""))
     if len(text.encode("utf-8", "surrogateescape")) != 36:
         raise ValueError("UUID must be 36 characters")
     hyphens = text.count("-")
@@ -456,12 +460,12 @@ class Txn:
     def delete_prefix(self, table: Table[Any], prefix: bytes) -> None:
         """Delete all rows with `prefix`, of a table without watched indexes."""
         assert table.name not in WATCHED_INDEXES
-        keys = table.keys(prefix)
-        if len(keys) > max(LARGE, len(table) // _BULK_PART):
-            self._cleared.append((table, *table.remove_prefix(prefix), len(self._undo)))
+        if table.count(prefix) > max(LARGE, len(table) // _BULK_PART):
+            keys, rows = table.remove_prefix(prefix)
+            self._cleared.append((table, keys, rows, len(self._undo)))
             self._touched.add((table.name, keys[0]))
         else:
-            for key in keys:
+            for key in table.keys(prefix):
                 self.delete(table, key)
 
     def set_index(self, name: str, value: int | None = None) -> None:
@@ -517,10 +521,15 @@ class Txn:
     def undo(self) -> None:
         """Take back what was written so far, and go on."""
         for table, keys, rows, at in reversed(self._cleared):
-            self._undo[at:at] = [(table, key, row) for key, row in zip(keys, rows, strict=True)]
-        for table, key, old in reversed(self._undo):
+            self._undo_to(at)
+            table.put_all(keys, rows)
+        self._undo_to(0)
+        self._touched, self._cleared, self._delays = set(), [], []
+
+    def _undo_to(self, length: int) -> None:
+        while len(self._undo) > length:
+            table, key, old = self._undo.pop()
             if old is None:
                 table.remove(key)
             else:
                 table.put(key, old)
-        self._undo, self._touched, self._cleared, self._delays = [], set(), [], []

@@ -84,6 +84,11 @@ class Table(Generic[RowT]):
             return list(self._order)
         return list(self._order.irange(prefix, prefix_end(prefix), inclusive=(True, False)))
 
+    def count(self, prefix: bytes) -> int:
+        """How many keys have `prefix`, without a look at each."""
+        end = prefix_end(prefix)
+        return int((len(self) if end is None else self._order.bisect_left(end)) - self._order.bisect_left(prefix))
+
     def keys_from(self, start: bytes, prefix: bytes) -> Iterator[bytes]:
         """Keys with `prefix` from `start` on, in order. Good until the next write."""
         keys: Iterator[bytes] = self._order.irange(max(start, prefix), prefix_end(prefix), inclusive=(True, False))
@@ -146,13 +151,18 @@ class Table(Generic[RowT]):
                 continue
             entries = self._indexes[index]
             _unindex(entries, key, before)
-            for found in after:
-                keys = entries.get(found, ())
-                if not isinstance(keys, tuple):
-                    keys.add(key)
-                else:
-                    entries[found] = tuple(sorted((*keys, key))) if len(keys) < FEW_MAX else SortedList((*keys, key))
+            _index(entries, key, after)
         return old
+
+    def put_all(self, keys: list[bytes], rows: list[RowT]) -> None:
+        """Take back what `remove_prefix` has given, as fast."""
+        self._detach()
+        self.rows.update(zip(keys, rows, strict=True))
+        self._order.update(keys)
+        for index, function in self._functions.items():
+            for key, row in zip(keys, rows, strict=True):
+                if under := function(row):
+                    _index(self._indexes[index], key, under)
 
     def remove(self, key: bytes) -> RowT | None:
         """Delete; returns the row that was there."""
@@ -180,6 +190,15 @@ class Table(Generic[RowT]):
                     del entries[at]
         self.rows = dict(self.rows)  # a dict does not shrink by itself
         return keys, rows
+
+
+def _index(entries: Index, key: bytes, under: Iterable[bytes]) -> None:
+    for found in under:
+        keys = entries.get(found, ())
+        if not isinstance(keys, tuple):
+            keys.add(key)
+        else:
+            entries[found] = tuple(sorted((*keys, key))) if len(keys) < FEW_MAX else SortedList((*keys, key))
 
 
 def _unindex(entries: Index, key: bytes, under: Iterable[bytes]) -> None:

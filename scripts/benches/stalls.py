@@ -32,6 +32,7 @@ READER = (
 )
 CONFIG = (
     f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{SECRET}" default = "{SECRET}" }} }}',
+    '-hcl=history { kv_prefixes = ["kept/"] }',
     "-hcl=limits { http_max_conns_per_client = 0 }",
 )
 
@@ -44,10 +45,10 @@ class Table:
         self.longest_s = 0.0
         self.reader = self.token([READER], "reader")
 
-    def ask(self, agent: Server, method: str, path: str, body: object = None) -> bytes:
-        """The body of an answer that must be a success."""
+    def ask(self, agent: Server, method: str, path: str, body: object = None, status: int = 200) -> bytes:
+        """The body of an answer that must have this status."""
         reply = agent.call(method, path, None if body is None else json.dumps(body).encode(), timeout_s=300)
-        if reply.status != 200:
+        if reply.status != status:
             raise RuntimeError(f"{method} {path}: {reply.status} {reply.body[:300]!r}")
         return reply.body
 
@@ -90,16 +91,27 @@ class Table:
 def keys(table: Table, scale: float) -> None:
     """Listing and deleting keys, and the memory that comes back."""
     before = table.server.memory_kib()
-    table.transact([{"KV": {"Verb": "set", "Key": f"k/{n}", "Value": "eHh4" * 16}} for n in range(int(KEYS * scale))])
+    _write_keys(table, "k/", scale)
     table.read("/v1/kv/k/?recurse")
     table.read("/v1/kv/k/?keys")
     tree, write = {"KV": {"Verb": "get-tree", "Key": "k/"}}, {"KV": {"Verb": "set", "Key": "written"}}
     for name, operations in (("get-tree", [tree]), ("get-tree and set", [tree, write])):
         table.measure(f"/v1/txn, {name}, at the client", partial(table.ask, table.client, "PUT", "/v1/txn", operations))
+    failing = [{"KV": {"Verb": "delete-tree", "Key": "k/"}}, {"KV": {"Verb": "get", "Key": "absent"}}]
+    table.measure("/v1/txn, delete-tree, taken back", partial(table.ask, table.client, "PUT", "/v1/txn", failing, 409))
     peak = table.server.memory_kib("VmHWM")
     table.measure("DELETE /v1/kv/k/?recurse", lambda: table.ask(table.server, "DELETE", "/v1/kv/k/?recurse"))
     time.sleep(UPKEEP_S + 1)
     print(f"    server: {before >> 10} MiB before, {peak >> 10} at most, {table.server.memory_kib() >> 10} after")
+    _write_keys(table, "kept/", scale)
+    table.measure(
+        "DELETE, with values in the journal", lambda: table.ask(table.server, "DELETE", "/v1/kv/kept/?recurse")
+    )
+
+
+def _write_keys(table: Table, prefix: str, scale: float) -> None:
+    count = int(KEYS * scale)
+    table.transact([{"KV": {"Verb": "set", "Key": f"{prefix}{n}", "Value": "eHh4" * 16}} for n in range(count)])
 
 
 def services(table: Table, scale: float) -> None:

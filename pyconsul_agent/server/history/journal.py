@@ -143,9 +143,9 @@ class Journal:
         """Any other commit."""
         if index > self._known:
             room = min(COMMIT_VALUE_BYTES_MAX, self._config.max_bytes // 2)
+            commit = Commit(index, self._time_ns(), self.prefixes, room)
             try:
-                rows = Commit(index, self._time_ns(), self.prefixes, room).derive(replaced, cleared)
-                size = sum(map(size_of, rows))
+                rows = commit.derive(replaced, cleared)
             except Exception as error:  # the edge to the state machine, where it would stop every server at every start
                 self._log.error(
                     "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
@@ -154,7 +154,7 @@ class Journal:
                 return
             if rows:
                 self._tail += rows
-                self._grew(size)
+                self._grew(commit.size)
 
     def snapshotting(self) -> None:
         """The log up to here may soon be gone."""

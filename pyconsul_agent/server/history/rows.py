@@ -48,6 +48,8 @@ class Commit:
 
     def __init__(self, index: int, time_ns: int, prefixes: tuple[bytes, ...], value_bytes_max: int) -> None:
         self.rows: list[Row] = []
+        self.size = 0
+        """Their `size_of`, taken while each is in the processor's cache."""
         self._head = (index, time_ns)
         self._prefixes = prefixes
         self._room = value_bytes_max
@@ -84,11 +86,16 @@ class Commit:
     def _key_set(self, old: DirEntry | None, new: DirEntry) -> None:
         kept = self._room > 0 and new.key.startswith(self._prefixes)
         row = key_set(self._head[1], old, new, kept)
-        self._room -= size_of(row) if kept else 0
+        size = self._add(row)
+        self._room -= size if kept else 0
+
+    def _add(self, row: Row) -> int:
         self.rows.append(row)
+        self.size += (size := size_of(row))
+        return size
 
     def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry]) -> None:
-        self.rows.append((*self._head, KEYS_DELETED, keys, self._versions(rows) if self._prefixes else ()))
+        self._add((*self._head, KEYS_DELETED, keys, self._versions(rows) if self._prefixes else ()))
 
     def _versions(self, rows: Sequence[DirEntry]) -> Columns:
         """Those that are kept; all of these rows or none, by the room that is left."""
@@ -120,7 +127,7 @@ class Commit:
             self._catalog_row(form, False, now, new.status, "" if old is None else old.status)
 
     def _catalog_row(self, form: int, deleted: bool, names: tuple[str, ...], status: str, previous: str) -> None:
-        self.rows.append((*self._head, form, deleted, *names, status, previous, fold(names[0]), fold(names[2])))
+        self._add((*self._head, form, deleted, *names, status, previous, fold(names[0]), fold(names[2])))
 
 
 def _names(form: int, row: Any) -> tuple[str, ...]:

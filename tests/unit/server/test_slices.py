@@ -121,6 +121,7 @@ def test_a_large_deletion_wakes_exactly_those_who_watch_its_keys():
 
 def test_a_large_deletion_is_undone_in_its_place_among_other_writes():
     store = filled()
+    store.commit_key(locked := DirEntry(key=KEYS[2], session="s"))
     before = store.tables.kvs.scan()
     txn = store.begin(2)
     kv.put(txn, DirEntry(key=KEYS[0], value=b"before"))
@@ -128,6 +129,7 @@ def test_a_large_deletion_is_undone_in_its_place_among_other_writes():
     kv.put(txn, DirEntry(key=KEYS[1], value=b"after"))
     txn.abort()
     assert store.tables.kvs.scan() == before
+    assert store.tables.kvs.lookup("session", b"s") == [locked]
 
 
 @pytest.mark.parametrize("count", [1, FEW_MAX, 3 * FEW_MAX])
