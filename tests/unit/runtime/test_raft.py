@@ -85,6 +85,27 @@ def test_writers_that_began_apart_come_to_share_transactions_and_hear_only_of_st
     simulate(scenario, count=1)
 
 
+def test_a_follower_stores_new_entries_before_it_applies_the_commit_that_came_with_them():
+    async def scenario(cluster):
+        leader = await cluster.boot()
+        await cluster.level()
+        follower = next(member for member in cluster.alive() if member is not leader)
+        stored, apply = {}, follower.machine.apply
+
+        def noting(entry):
+            stored[entry.data] = [each.data for each in follower.disk.log.values()][-1]
+            return apply(entry)
+
+        follower.machine.apply = noting
+        await leader.do(lambda node: node.apply(7, b"first"))
+        await asyncio.sleep(0.03)  # both followers have it, and neither was told that it is committed
+        await leader.do(lambda node: node.apply(7, b"second"))
+        await cluster.level()
+        assert stored[b"\x07first"] == b"\x07second"
+
+    simulate(scenario, count=3)
+
+
 def test_leader_killed_is_replaced_and_comes_back_with_everything():
     async def scenario(cluster):
         old = await cluster.boot()
