@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+from pyconsul_agent.env.shortcuts import VARIABLE
 from testbed.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
 from testbed.programs import Missing, program, real_consul
 
@@ -53,6 +54,7 @@ def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.Argument
     made.add_argument("--rounds", type=count, default=rounds, help=f"how often each is measured ({rounds})")
     made.add_argument("--seconds", type=float, default=seconds, help=f"length of one measurement ({seconds:g})")
     made.add_argument("--against", metavar="REV", help="also measure this commit of the project")
+    made.add_argument("--general", action="store_true", help="also measure this tree without its shortcuts")
     made.add_argument("--no-consul", action="store_true", help="without a real Consul")
     made.add_argument("--net", default="127.0.60", help="agents live on NET.11 and up, on Consul's ports (127.0.60)")
     made.add_argument("--data", default="/var/tmp", help="folder on a real disk for the data directories (/var/tmp)")
@@ -85,6 +87,8 @@ def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
                 label = git("rev-parse", "--short", options.against)
                 found.append(Make(label, (options.python, "-m", "pyconsul_agent"), tree))
             side_by_side(found, lambda make: compile_python(options.python, make.folder))
+            if options.general:
+                found.append(Make("general", ("env", f"{VARIABLE}=0", *found[0].command), ROOT))
             if not options.no_consul:
                 try:
                     found.append(Make(CONSUL, (real_consul(),), Path(scratch)))
