@@ -143,8 +143,8 @@ class Journal:
         """Any other commit."""
         if index > self._known:
             room = min(COMMIT_VALUE_BYTES_MAX, self._config.max_bytes // 2)
-            commit = Commit(index, self._time_ns(), self.prefixes, room)
             try:
+                commit = Commit(index, self._time_ns(), self.prefixes, room)
                 rows = commit.derive(replaced, cleared)
             except Exception as error:  # the edge to the state machine, where it would stop every server at every start
                 self._log.error(

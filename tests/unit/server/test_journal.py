@@ -174,7 +174,7 @@ def test_a_defect_of_the_journal_costs_its_rows_and_not_the_commit(monkeypatch):
         server = await Server(SimFiles(disk)).start()
         server.write(2)
         with monkeypatch.context() as broken:
-            broken.setattr(Commit, "derive", lambda *_: [()])
+            broken.setattr(Commit, "derive", lambda commit, *_: commit._add(()))
             server.write()
         server.write()
         assert len(server.machine.store.tables.kvs) == 4
