@@ -13,12 +13,9 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from pyconsul_agent.structs.raft import Server
-from pyconsul_agent.version import PRESENTABLE
 
 PRE_VOTE_BUILD = (1, 21, 0)
 """The earliest Consul that is known to answer pre-votes."""
-OWN_BUILDS = frozenset(presented.build for presented in PRESENTABLE.values())
-"""The `build` tags of this agent. Those of Consul's releases have a revision."""
 ALIVE = (MemberStatus.ALIVE, MemberStatus.LEAVING)
 
 
@@ -44,7 +41,7 @@ class ServerDirectory:
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._lan[info.name] = info
             self._seen_at[info.id] = info.address, info.port
-            knows = info.build >= PRE_VOTE_BUILD or member.tags["build"] in OWN_BUILDS
+            knows = info.build >= PRE_VOTE_BUILD or info.is_ours
             (self._pre_voters.add if knows else self._pre_voters.discard)(info.id)
         else:
             self._lan.pop(info.name, None)

@@ -145,6 +145,7 @@ def test_the_bytes_are_those_of_hashicorp_raft():
         ("1.8.7:", False),
         ("1.10.11:abcdef12", False),
         ("1.16.4:abcdef12", False),
+        ("1.16.4:", False),
         ("1.21.0:abcdef12", True),
         ("1.10.11:", True),
     ],
