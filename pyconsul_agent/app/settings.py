@@ -161,24 +161,41 @@ def own_secrets(options: Options) -> Mapping[str, str]:
     }
 
 
+def _member_options(options: Options, node_id: str) -> dict[str, Any]:
+    """The fields of `MemberConfig`."""
+    return {
+        "node_name": options.node_name,
+        "node_id": node_id,
+        "datacenter": options.datacenter,
+        "data_dir": options.data_dir,
+        "build": options.presented.build,
+        "serf_lan_bind": options.resolved.serf_lan_bind,
+        "advertise": options.resolved.advertise,
+        "lan_port": options.ports.serf_lan,
+        "keyring": keyring(options),
+        "keyring_dir": _keyring_dir(options),
+        "verify_incoming": options.encrypt_verify_incoming,
+        "verify_outgoing": options.encrypt_verify_outgoing,
+        "lan": swim(LAN, options.gossip_lan),
+        "lan_serf": _serf(options, "lan"),
+        "joins": _plain_joins(options),
+        "search_network": options.search_network,
+        "hold_timeout_s": options.performance.rpc_hold_timeout,
+        "acl": acl_settings(options),
+    }
+
+
 def server_config(options: Options, node_id: str) -> ServerConfig:
     """For server mode."""
     at = options.resolved
     pilot = options.autopilot
     return ServerConfig(
-        node_name=options.node_name,
-        node_id=node_id,
-        datacenter=options.datacenter,
-        data_dir=options.data_dir,
-        build=options.presented.build,
+        **_member_options(options, node_id),
         presented=options.presented,
         bind=at.bind,
-        serf_lan_bind=at.serf_lan_bind,
         serf_wan_bind=at.serf_wan_bind,
-        advertise=at.advertise,
         advertise_wan=at.advertise_wan,
         rpc_port=options.ports.server,
-        lan_port=options.ports.serf_lan,
         wan_port=max(options.ports.serf_wan, 0),
         bootstrap=options.bootstrap or options.dev_mode,
         expect=options.bootstrap_expect,
@@ -194,18 +211,9 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
             min_quorum=pilot.min_quorum,
             server_stabilization_time=duration(pilot.server_stabilization_time),
         ),
-        keyring=keyring(options),
-        keyring_dir=_keyring_dir(options),
-        verify_incoming=options.encrypt_verify_incoming,
-        verify_outgoing=options.encrypt_verify_outgoing,
-        lan=swim(LAN, options.gossip_lan),
         wan=swim(WAN, options.gossip_wan),
-        lan_serf=_serf(options, "lan"),
         wan_serf=_serf(options, "wan"),
-        joins=_plain_joins(options),
-        search_network=options.search_network,
         leave_drain_s=options.performance.leave_drain_time,
-        hold_timeout_s=options.performance.rpc_hold_timeout,
         rpc_handshake_timeout_s=options.limits.rpc_handshake_timeout,
         rpc_connections_per_client=options.limits.rpc_max_conns_per_client,
         enable_streaming=options.rpc.enable_streaming,
@@ -223,7 +231,6 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         bootstrap_entries=bootstrap_entries(options.config_entries),
         query_default_s=options.default_query_time,
         query_max_s=options.max_query_time,
-        acl=acl_settings(options),
         history=_history(options),
     )
 
@@ -244,29 +251,12 @@ def request_rates(options: Options) -> RequestRates:
 def client_config(options: Options, node_id: str) -> ClientConfig:
     """For client mode."""
     return ClientConfig(
-        node_name=options.node_name,
-        node_id=node_id,
-        datacenter=options.datacenter,
-        data_dir=options.data_dir,
-        build=options.presented.build,
+        **_member_options(options, node_id),
         has_acls_tag=not options.presented.later_members,
-        serf_lan_bind=options.resolved.serf_lan_bind,
-        advertise=options.resolved.advertise,
-        lan_port=options.ports.serf_lan,
-        keyring=keyring(options),
-        keyring_dir=_keyring_dir(options),
-        verify_incoming=options.encrypt_verify_incoming,
-        verify_outgoing=options.encrypt_verify_outgoing,
-        lan=swim(LAN, options.gossip_lan),
-        lan_serf=_serf(options, "lan"),
-        joins=_plain_joins(options),
-        search_network=options.search_network,
         reconnect_timeout_s=options.advertise_reconnect_timeout,
-        hold_timeout_s=options.performance.rpc_hold_timeout,
         rpc_rate=options.limits.rpc_rate,
         rpc_timeout_s=options.limits.rpc_client_timeout,
         rpc_burst=options.limits.rpc_max_burst,
-        acl=acl_settings(options),
     )
 
 

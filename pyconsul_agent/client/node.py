@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Hashable, Iterable, Mapping, Sequence
-from dataclasses import field
 from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
-from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.client.plain_reads import ClientReads
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
@@ -18,27 +16,22 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError, RPCRateExceeded, UnknownMember
 from pyconsul_agent.records import dataclass
-from pyconsul_agent.runtime.gossip.keyring_file import KeyringFile
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER, USER_EVENT_PREFIX, Listeners
-from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool, PoolEvent
-from pyconsul_agent.runtime.gossip.search import SearchOptions, ServerSearch
+from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
+from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import IDLE_ON_CLIENT_S, IDLE_STREAMS_ON_CLIENT, RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
-from pyconsul_agent.serf.config import SerfConfig
-from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, LanRules, client_tags, parse_server
+from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, client_tags, parse_server
 from pyconsul_agent.structs.base import duration
-from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, UserEvent
 from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method
 from pyconsul_agent.structs.requests import SnapshotRequest, TransferLeaderRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
-from pyconsul_agent.swim.config import LAN, SwimConfig
-from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -50,43 +43,20 @@ ReplyT = TypeVar("ReplyT")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ClientConfig:
+class ClientConfig(MemberConfig):
     """One client agent. Addresses are IPs, durations seconds."""
 
-    node_name: str
-    node_id: str
-    datacenter: str
-    data_dir: str
-    build: str
-    serf_lan_bind: str
-    advertise: str
-    lan_port: int = 8301
-    keyring: Keyring | None = None
-    """Gossip keys; None: gossip in the clear."""
-    keyring_dir: str = ""
-    """Where the keys are kept across starts; empty: nowhere."""
-    verify_incoming: bool = True
-    verify_outgoing: bool = True
-    lan: SwimConfig = LAN
-    lan_serf: SerfConfig = field(default_factory=SerfConfig)
-    joins: tuple[str, ...] = ()
-    """Whom the configuration names to be joined: tried again when no server is there."""
-    search_network: bool = False
-    """Whether servers known from before are also looked for by name and by a question to the local network."""
     reconnect_timeout_s: float = 0.0
     """After how long of failure the others shall forget us; 0: as their own configuration says."""
-    hold_timeout_s: float = 7.0
     rpc_timeout_s: float = 60.0
     rpc_rate: float = -1.0
     """Calls per second that this agent may make; negative: any number."""
     rpc_burst: int = 1000
-    acl: ACLSettings | None = None
-    """None: ACLs are off."""
     has_acls_tag: bool = True
     """Later versions leave the gossip tag `acls` to servers."""
 
 
-class ClientNode:
+class ClientNode(LanMember):
     """Implements `agent.delegate.Delegate` for client mode."""
 
     is_server = False
@@ -124,27 +94,9 @@ class ClientNode:
             build=config.build,
             acls=(ACLS_OFF if config.acl is None else ACLS_ON) if config.has_acls_tag else "",
         )
-        keyring_file = KeyringFile(env.files, config.keyring_dir and f"{config.keyring_dir}/local.keyring", log)
-        self._lan = GossipPool(
-            env,
-            log.named("serf.lan"),
-            GossipOptions(
-                name=config.node_name,
-                tags=client_tags(tags, reconnect_timeout=_reconnect_text(config.reconnect_timeout_s)),
-                bind_host=config.serf_lan_bind,
-                bind_port=config.lan_port,
-                advertise=(config.advertise, config.lan_port),
-                swim=config.lan,
-                serf=config.lan_serf,
-                veto=LanRules(config.node_name, config.node_id, config.datacenter),
-                keyring=keyring_file.load(config.keyring),
-                on_keyring=keyring_file.save,
-                verify_incoming=config.verify_incoming,
-                verify_outgoing=config.verify_outgoing,
-                snapshot_path=f"{config.data_dir}/serf/local.snapshot" if config.data_dir else None,
-            ),
-            meters.gossip,
-        )
+        shown = client_tags(tags, reconnect_timeout=_reconnect_text(config.reconnect_timeout_s))
+        lan = lan_pool(config, env, log, meters.gossip, shown)
+        super().__init__(config, lan, env, log, lambda: bool(self._router.servers))
         self._bucket = TokenBucket(config.rpc_rate, config.rpc_burst, env.clock.monotonic())
         self._router = Router(
             self._pool,
@@ -157,12 +109,6 @@ class ClientNode:
         )
         self._waits = SharedWaits(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
-        options = SearchOptions(
-            own_id=config.node_id, datacenter=config.datacenter, address=(config.advertise, config.lan_port),
-            is_server=False, data_dir=config.data_dir, joins=config.joins, on_network=config.search_network,
-            rejoin_after_leave=config.lan_serf.rejoin_after_leave,
-        )  # fmt: skip
-        self._search = ServerSearch(self._lan, env, log.named("search"), options, lambda: bool(self._router.servers))
         self._acls = self._make_acls(env, tokens or OwnTokens())
         self.tokens: TokenResolver = self._acls or Unrestricted()
         self._streams = Streams(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)
@@ -284,35 +230,8 @@ class ClientNode:
     def stamp(self, part: str) -> Hashable | None:
         return None
 
-    def lan_members(self) -> Sequence[Member]:
-        return self._lan.members()
-
     def wan_members(self) -> Sequence[Member]:
         return []
-
-    def local_member(self) -> Member:
-        return self._lan.local_member()
-
-    @property
-    def gossip_encrypted(self) -> bool:
-        return self._lan.is_encrypted
-
-    @property
-    def looks_for_others(self) -> bool:
-        return self._search.looks_for_others
-
-    @property
-    def name_taken_by(self) -> str | None:
-        return self._lan.name_taken_by
-
-    async def wait_for_twin(self) -> str:
-        return await self._lan.wait_for_twin()
-
-    def lan_coordinate(self) -> VivaldiCoordinate:
-        return self._lan.coordinate()
-
-    async def join_lan(self, addresses: Sequence[str]) -> int:
-        return await self._lan.join(addresses)
 
     async def join_wan(self, addresses: Sequence[str]) -> int:
         raise RPCError("WAN joins can only be performed by servers")
@@ -323,9 +242,6 @@ class ClientNode:
         if self._lan.member(node) is None:
             raise UnknownMember(f"agent: No node found with name '{node}'")
         await self._lan.force_leave(node, prune=prune)
-
-    async def user_event(self, name: str, payload: bytes, *, coalesce: bool) -> None:
-        self._lan.user_event(name, payload, coalesce=coalesce)
 
     def measures(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
         return self._lan.measures()

@@ -6,16 +6,15 @@ from collections.abc import Mapping
 from dataclasses import field
 from typing import Any
 
-from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.records import dataclass
+from pyconsul_agent.runtime.gossip.member import MemberConfig
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.raft import Server, Suffrage
-from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
-from pyconsul_agent.swim.keyring import Keyring
+from pyconsul_agent.swim.config import WAN, SwimConfig
 from pyconsul_agent.version import REFERENCE, Presented
 
 
@@ -29,23 +28,15 @@ class HistoryConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServerConfig:
+class ServerConfig(MemberConfig):
     """One server. Addresses are IPs; `wan_port` 0 is no WAN pool; `expect` 1 is the same as `bootstrap`."""
 
-    node_name: str
-    node_id: str
-    datacenter: str
-    data_dir: str
-    build: str
     presented: Presented = REFERENCE
 
     bind: str
-    serf_lan_bind: str
     serf_wan_bind: str
-    advertise: str
     advertise_wan: str
     rpc_port: int = 8300
-    lan_port: int = 8301
     wan_port: int = 8302
 
     bootstrap: bool = False
@@ -57,25 +48,10 @@ class ServerConfig:
     snapshot_interval_s: float = 30.0
     autopilot: AutopilotConfig = field(default_factory=AutopilotConfig)
 
-    keyring: Keyring | None = None
-    """Gossip keys; None: gossip in the clear."""
-    keyring_dir: str = ""
-    """Where the keys are kept across starts; empty: nowhere."""
-    verify_incoming: bool = True
-    verify_outgoing: bool = True
-
-    lan: SwimConfig = LAN
     wan: SwimConfig = WAN
-    lan_serf: SerfConfig = field(default_factory=SerfConfig)
     wan_serf: SerfConfig = field(default_factory=lambda: SerfConfig(pool="wan"))
 
-    joins: tuple[str, ...] = ()
-    """Whom the configuration names to be joined: tried again when others are missing."""
-    search_network: bool = False
-    """Whether servers known from before are also looked for by name and by a question to the local network."""
-
     leave_drain_s: float = 5.0
-    hold_timeout_s: float = 7.0
     rpc_handshake_timeout_s: float = 5.0
     rpc_connections_per_client: int = 100
     request_rates: RequestRates = field(default_factory=RequestRates)
@@ -100,8 +76,6 @@ class ServerConfig:
     """Between services that no intention names: allow or deny; empty: the default policy of ACLs."""
     bootstrap_entries: tuple[ConfigEntry, ...] = ()
     """What a new leader of the primary datacenter writes when it is not there."""
-    acl: ACLSettings | None = None
-    """None: ACLs are off."""
     history: HistoryConfig | None = None
     """None: no journal of changes is kept."""
     query_default_s: float = 300.0

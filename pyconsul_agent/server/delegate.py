@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import RPCError, UnknownMember
+from pyconsul_agent.runtime.gossip.member import LanMember
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
 from pyconsul_agent.serf.consul import wan_name
 from pyconsul_agent.server.catalog_rows import CatalogRows
@@ -22,7 +23,6 @@ from pyconsul_agent.state import acl
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.coordinate import COORDINATES
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.structs.diagnosis import Diagnosis
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import HISTORY_CHANGES, Method
@@ -33,7 +33,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-class ServerDelegate:
+class ServerDelegate(LanMember):
     """Implements `agent.delegate.Delegate` for server mode, but for its end, which `ServerNode` adds."""
 
     is_server = True
@@ -48,6 +48,7 @@ class ServerDelegate:
         leader_watch: LeaderWatch,
         tokens: TokenResolver,
     ) -> None:
+        super().__init__(core.config, core.lan, core.env, core.log, lambda: bool(core.raft.leader_address))
         self.tokens = tokens
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
         self.writes = ServerWrites(core, dispatcher, service.limiter, tokens)
@@ -55,7 +56,6 @@ class ServerDelegate:
         self._config = core.config
         self._store = core.store
         self._raft = core.raft
-        self._lan = core.lan
         self._wan = core.wan
         self._datacenters = core.datacenters
         self._dispatcher = dispatcher
@@ -82,31 +82,8 @@ class ServerDelegate:
 
     # --- the pools --------------------------------------------------------------------------------------------
 
-    def lan_members(self) -> Sequence[Member]:
-        return self._lan.members()
-
     def wan_members(self) -> Sequence[Member]:
         return [] if self._wan is None else self._wan.members()
-
-    def local_member(self) -> Member:
-        return self._lan.local_member()
-
-    @property
-    def gossip_encrypted(self) -> bool:
-        return self._lan.is_encrypted
-
-    @property
-    def name_taken_by(self) -> str | None:
-        return self._lan.name_taken_by
-
-    async def wait_for_twin(self) -> str:
-        return await self._lan.wait_for_twin()
-
-    def lan_coordinate(self) -> VivaldiCoordinate:
-        return self._lan.coordinate()
-
-    async def join_lan(self, addresses: Sequence[str]) -> int:
-        return await self._lan.join(addresses)
 
     async def join_wan(self, addresses: Sequence[str]) -> int:
         if self._wan is None:
@@ -122,9 +99,6 @@ class ServerDelegate:
             raise UnknownMember(f"agent: No node found with name '{node}'")
         for pool, name in found:
             await pool.force_leave(name, prune=prune)
-
-    async def user_event(self, name: str, payload: bytes, *, coalesce: bool) -> None:
-        self._lan.user_event(name, payload, coalesce=coalesce)
 
     # --- what operators are shown -----------------------------------------------------------------------------
 

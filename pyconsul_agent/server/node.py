@@ -15,7 +15,6 @@ from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.runtime.gossip.listeners import Listeners
-from pyconsul_agent.runtime.gossip.search import SearchOptions, ServerSearch
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
@@ -125,7 +124,6 @@ class ServerNode(ServerDelegate):
             access.tokens,
         )  # fmt: skip
         core.raft.on_leader_change(self._leader_changed)
-        self._search = self._make_search(core)
         self._watcher = PoolWatcher(
             core.directory, self._bootstrapper, self._leader, listeners, log,
             wan=core.wan, server_moved=self._server_moved, met=self._search.member_event,
@@ -137,17 +135,6 @@ class ServerNode(ServerDelegate):
     def _make_limiter(self, core: Core) -> RequestLimiter:
         rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")
         return RequestLimiter(rates, core.env.clock.monotonic, lambda: core.raft.is_leader, core.meters.rpc, log)
-
-    def _make_search(self, core: Core) -> ServerSearch:
-        config = core.config
-        options = SearchOptions(
-            own_id=config.node_id, datacenter=config.datacenter, address=(config.advertise, config.lan_port),
-            is_server=True, data_dir=config.data_dir, joins=config.joins, on_network=config.search_network,
-            rejoin_after_leave=config.lan_serf.rejoin_after_leave,
-        )  # fmt: skip
-        return ServerSearch(
-            core.lan, core.env, core.log.named("search"), options, lambda: bool(core.raft.leader_address)
-        )
 
     def _make_snapshots(self, core: Core, consistency: Consistency, admit: Admit) -> Snapshots:
         env, log = core.env, core.log.named("snapshot")
@@ -258,11 +245,6 @@ class ServerNode(ServerDelegate):
             node_id=me.id, address=me.address, drain_s=self._config.leave_drain_s,
         )  # fmt: skip
         await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._has_left)
-
-    @property
-    def looks_for_others(self) -> bool:
-        """Of `agent.delegate.Delegate`."""
-        return self._search.looks_for_others
 
     # --- callbacks --------------------------------------------------------------------------------------------
 

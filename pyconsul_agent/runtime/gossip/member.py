@@ -1,0 +1,131 @@
+"""Membership in the LAN pool, alike at servers and client agents: its options, its parts, its `Delegate` calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import field
+from typing import Any
+
+from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.records import dataclass
+from pyconsul_agent.runtime.gossip.keyring_file import KeyringFile
+from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
+from pyconsul_agent.runtime.gossip.search import SearchOptions, ServerSearch
+from pyconsul_agent.serf.config import SerfConfig
+from pyconsul_agent.serf.consul import LanRules
+from pyconsul_agent.structs.coordinate import VivaldiCoordinate
+from pyconsul_agent.structs.member import Member
+from pyconsul_agent.swim.config import LAN, SwimConfig
+from pyconsul_agent.swim.keyring import Keyring
+from pyconsul_agent.telemetry.net_meters import GossipMeter
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberConfig:
+    """The options of every agent's cluster side. Addresses are IPs, durations seconds."""
+
+    node_name: str
+    node_id: str
+    datacenter: str
+    data_dir: str
+    build: str
+    serf_lan_bind: str
+    advertise: str
+    lan_port: int = 8301
+    keyring: Keyring | None = None
+    """Gossip keys; None: gossip in the clear."""
+    keyring_dir: str = ""
+    """Where the keys are kept across starts; empty: nowhere."""
+    verify_incoming: bool = True
+    verify_outgoing: bool = True
+    lan: SwimConfig = LAN
+    lan_serf: SerfConfig = field(default_factory=SerfConfig)
+    joins: tuple[str, ...] = ()
+    """Whom the configuration names to be joined: tried again when servers are missing."""
+    search_network: bool = False
+    """Whether servers known from before are also looked for by name and by a question to the local network."""
+    hold_timeout_s: float = 7.0
+    acl: ACLSettings | None = None
+    """None: ACLs are off."""
+
+
+def pool_options(config: MemberConfig, env: Env, log: Log, stem: str, **of_pool: Any) -> GossipOptions:
+    """The options of one pool, with its keys and its snapshot in the files named `stem`."""
+    keys = KeyringFile(env.files, config.keyring_dir and f"{config.keyring_dir}/{stem}.keyring", log)
+    return GossipOptions(
+        keyring=keys.load(config.keyring),
+        on_keyring=keys.save,
+        verify_incoming=config.verify_incoming,
+        verify_outgoing=config.verify_outgoing,
+        snapshot_path=f"{config.data_dir}/serf/{stem}.snapshot" if config.data_dir else None,
+        **of_pool,
+    )
+
+
+def lan_pool(config: MemberConfig, env: Env, log: Log, meter: GossipMeter, tags: Mapping[str, str]) -> GossipPool:
+    """The pool of this datacenter, not started yet."""
+    options = pool_options(
+        config,
+        env,
+        log,
+        "local",
+        name=config.node_name,
+        tags=tags,
+        bind_host=config.serf_lan_bind,
+        bind_port=config.lan_port,
+        advertise=(config.advertise, config.lan_port),
+        swim=config.lan,
+        serf=config.lan_serf,
+        veto=LanRules(config.node_name, config.node_id, config.datacenter),
+    )
+    return GossipPool(env, log.named("serf.lan"), options, meter)
+
+
+class LanMember:
+    """The part of `agent.delegate.Delegate` that only asks the LAN pool."""
+
+    is_server: bool
+
+    def __init__(
+        self, config: MemberConfig, lan: GossipPool, env: Env, log: Log, is_settled: Callable[[], bool]
+    ) -> None:
+        """`is_settled` tells whether a server has a leader, or a client a server."""
+        self._lan = lan
+        options = SearchOptions(
+            own_id=config.node_id, datacenter=config.datacenter, address=(config.advertise, config.lan_port),
+            is_server=self.is_server, data_dir=config.data_dir, joins=config.joins, on_network=config.search_network,
+            rejoin_after_leave=config.lan_serf.rejoin_after_leave,
+        )  # fmt: skip
+        self._search = ServerSearch(lan, env, log.named("search"), options, is_settled)
+
+    def lan_members(self) -> Sequence[Member]:
+        return self._lan.members()
+
+    def local_member(self) -> Member:
+        return self._lan.local_member()
+
+    @property
+    def gossip_encrypted(self) -> bool:
+        return self._lan.is_encrypted
+
+    @property
+    def looks_for_others(self) -> bool:
+        return self._search.looks_for_others
+
+    @property
+    def name_taken_by(self) -> str | None:
+        return self._lan.name_taken_by
+
+    async def wait_for_twin(self) -> str:
+        return await self._lan.wait_for_twin()
+
+    def lan_coordinate(self) -> VivaldiCoordinate:
+        return self._lan.coordinate()
+
+    async def join_lan(self, addresses: Sequence[str]) -> int:
+        return await self._lan.join(addresses)
+
+    async def user_event(self, name: str, payload: bytes, *, coalesce: bool) -> None:
+        self._lan.user_event(name, payload, coalesce=coalesce)
