@@ -65,63 +65,38 @@ def _token_set(txn: Txn, body: bytes) -> None:
         acl.put_token(txn, token, rules)
 
 
-def _token_delete(txn: Txn, body: bytes) -> None:
-    for token_id in read(txn, ACLTokenBatchDeleteRequest, body).token_ids or ():
-        acl.delete_token(txn, token_id)
-
-
-def _policy_set(txn: Txn, body: bytes) -> None:
-    for policy in read(txn, ACLPolicyBatchSetRequest, body).policies or ():
-        acl.put_policy(txn, policy)
-
-
-def _policy_delete(txn: Txn, body: bytes) -> None:
-    for policy_id in read(txn, ACLPolicyBatchDeleteRequest, body).policy_ids or ():
-        acl.delete_policy(txn, policy_id)
-
-
 def _role_set(txn: Txn, body: bytes) -> None:
     request = read(txn, ACLRoleBatchSetRequest, body)
     for role in request.roles or ():
         acl.put_role(txn, role, allow_missing_links=request.allow_missing_links)
 
 
-def _role_delete(txn: Txn, body: bytes) -> None:
-    for role_id in read(txn, ACLRoleBatchDeleteRequest, body).role_ids or ():
-        acl.delete_role(txn, role_id)
+def _each(form: type, field: str, change: Callable[[Txn, Any], None]) -> Callable[[Txn, bytes], None]:
+    """The handler of a batch: `change` is made for each item in the `field` of its request."""
 
+    def handler(txn: Txn, body: bytes) -> None:
+        request: object = read(txn, form, body)
+        for item in getattr(request, field) or ():
+            change(txn, item)
 
-def _binding_rule_set(txn: Txn, body: bytes) -> None:
-    for rule in read(txn, ACLBindingRuleBatchSetRequest, body).binding_rules or ():
-        acl.put_binding_rule(txn, rule)
-
-
-def _binding_rule_delete(txn: Txn, body: bytes) -> None:
-    for rule_id in read(txn, ACLBindingRuleBatchDeleteRequest, body).binding_rule_ids or ():
-        acl.delete_binding_rule(txn, rule_id)
-
-
-def _auth_method_set(txn: Txn, body: bytes) -> None:
-    for method in read(txn, ACLAuthMethodBatchSetRequest, body).auth_methods or ():
-        acl.put_auth_method(txn, method)
-
-
-def _auth_method_delete(txn: Txn, body: bytes) -> None:
-    for name in read(txn, ACLAuthMethodBatchDeleteRequest, body).auth_method_names or ():
-        acl.delete_auth_method(txn, name)
+    return handler
 
 
 HANDLERS: dict[int, Callable[[Txn, bytes], Any]] = {
     CommandType.ACL: _legacy,
     CommandType.ACL_BOOTSTRAP: _bootstrap,
     CommandType.ACL_TOKEN_SET: _token_set,
-    CommandType.ACL_TOKEN_DELETE: _token_delete,
-    CommandType.ACL_POLICY_SET: _policy_set,
-    CommandType.ACL_POLICY_DELETE: _policy_delete,
+    CommandType.ACL_TOKEN_DELETE: _each(ACLTokenBatchDeleteRequest, "token_ids", acl.delete_token),
+    CommandType.ACL_POLICY_SET: _each(ACLPolicyBatchSetRequest, "policies", acl.put_policy),
+    CommandType.ACL_POLICY_DELETE: _each(ACLPolicyBatchDeleteRequest, "policy_ids", acl.delete_policy),
     CommandType.ACL_ROLE_SET: _role_set,
-    CommandType.ACL_ROLE_DELETE: _role_delete,
-    CommandType.ACL_BINDING_RULE_SET: _binding_rule_set,
-    CommandType.ACL_BINDING_RULE_DELETE: _binding_rule_delete,
-    CommandType.ACL_AUTH_METHOD_SET: _auth_method_set,
-    CommandType.ACL_AUTH_METHOD_DELETE: _auth_method_delete,
+    CommandType.ACL_ROLE_DELETE: _each(ACLRoleBatchDeleteRequest, "role_ids", acl.delete_role),
+    CommandType.ACL_BINDING_RULE_SET: _each(ACLBindingRuleBatchSetRequest, "binding_rules", acl.put_binding_rule),
+    CommandType.ACL_BINDING_RULE_DELETE: _each(
+        ACLBindingRuleBatchDeleteRequest, "binding_rule_ids", acl.delete_binding_rule
+    ),
+    CommandType.ACL_AUTH_METHOD_SET: _each(ACLAuthMethodBatchSetRequest, "auth_methods", acl.put_auth_method),
+    CommandType.ACL_AUTH_METHOD_DELETE: _each(
+        ACLAuthMethodBatchDeleteRequest, "auth_method_names", acl.delete_auth_method
+    ),
 }

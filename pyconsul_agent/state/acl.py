@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.records import dataclass
+from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import Txn, raw, row_id
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import (
@@ -27,6 +28,7 @@ from pyconsul_agent.structs.acl import (
     ACLTokenRoleLink,
 )
 from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, covers
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.wire.go.gotypes import quote
 
 TOKENS, POLICIES, ROLES = "acl-tokens", "acl-policies", "acl-roles"
@@ -86,14 +88,8 @@ def put_token(txn: Txn, token: ACLToken, rules: TokenRules) -> None:
     token = _linked_token(txn, token, rules)
     if existing is not None and existing.accessor_id and token.accessor_id != existing.accessor_id:
         raise RPCError("The ACL Token AccessorID field is immutable")
-    created = existing.create_index if existing is not None else txn.index
-    token = replace(
-        token,
-        create_index=created,
-        modify_index=txn.index,
-        hash=token_hash(token) if token.hash is None else token.hash,
-    )
-    txn.put(txn.tables.acl_tokens, raw(token.secret_id), token)
+    digest = token_hash(token) if token.hash is None else token.hash
+    put_indexed(txn, txn.tables.acl_tokens, raw(token.secret_id), token, hash=digest)
     txn.raise_index(TOKENS)
 
 
@@ -180,27 +176,13 @@ def _remove_token(txn: Txn, token: ACLToken) -> None:
 
 def token_of(old: ACL) -> ACLToken:
     """A token of before 1.4 as one of today."""
-    token = ACLToken(
-        secret_id=old.id,
-        description=old.name,
-        type=old.type,
-        rules=old.rules,
-        create_index=old.create_index,
-        modify_index=old.modify_index,
-    )
+    token = converted(old, ACLToken, secret_id=old.id, description=old.name)
     return replace(token, hash=token_hash(token))
 
 
 def legacy_of(token: ACLToken) -> ACL:
     """The other way round."""
-    return ACL(
-        id=token.secret_id,
-        name=token.description,
-        type=token.type,
-        rules=token.rules,
-        create_index=token.create_index,
-        modify_index=token.modify_index,
-    )
+    return converted(token, ACL, id=token.secret_id, name=token.description)
 
 
 def token_hash(token: ACLToken) -> bytes:
@@ -253,8 +235,7 @@ def put_policy(txn: Txn, policy: ACLPolicy) -> None:
         if policy.datacenters:
             raise RPCError(f"Changing the Datacenters of the builtin {MANAGEMENT_POLICY.name} policy is not permitted")
     _refuse_taken(txn.tables.acl_policies, policy, "policy")
-    created = existing.create_index if existing is not None else txn.index
-    txn.put(txn.tables.acl_policies, row_id(policy.id), replace(policy, create_index=created, modify_index=txn.index))
+    put_indexed(txn, txn.tables.acl_policies, row_id(policy.id), policy)
     txn.raise_index(POLICIES)
 
 
@@ -280,18 +261,10 @@ def put_role(txn: Txn, role: ACLRole, *, allow_missing_links: bool = False) -> N
         raise RPCError("Missing ACL Role ID")
     if not role.name:
         raise RPCError("Missing ACL Role Name")
-    existing = txn.tables.acl_roles.get(row_id(role.id))
     _refuse_taken(txn.tables.acl_roles, role, "role")
     links = tuple(_role_link(txn, link, allow_missing_links) for link in role.policies or ())
     _check_identities("Role", role.service_identities, role.node_identities)
-    created = existing.create_index if existing is not None else txn.index
-    row = replace(
-        role,
-        policies=None if role.policies is None else links,
-        create_index=created,
-        modify_index=txn.index,
-    )
-    txn.put(txn.tables.acl_roles, row_id(role.id), row)
+    put_indexed(txn, txn.tables.acl_roles, row_id(role.id), role, policies=None if role.policies is None else links)
     txn.raise_index(ROLES)
 
 
@@ -308,9 +281,7 @@ def _role_link(txn: Txn, link: ACLRolePolicyLink, allow_missing: bool) -> ACLRol
 
 def delete_role(txn: Txn, role_id: str) -> None:
     """Delete a role; unknown ones are fine."""
-    if txn.tables.acl_roles.get(row_id(role_id)) is not None:
-        txn.delete(txn.tables.acl_roles, row_id(role_id))
-        txn.set_index(ROLES)
+    delete_known(txn, txn.tables.acl_roles, row_id(role_id), ROLES)
 
 
 # --- binding rules and auth methods -----------------------------------------------------------------------------
@@ -322,19 +293,15 @@ def put_binding_rule(txn: Txn, rule: ACLBindingRule) -> None:
         raise RPCError("Missing ACL Binding Rule ID")
     if not rule.auth_method:
         raise RPCError("Missing ACL Binding Rule Auth Method")
-    existing = txn.tables.acl_binding_rules.get(row_id(rule.id))
     if txn.tables.acl_auth_methods.get(fold(rule.auth_method)) is None:
         raise RPCError("failed inserting acl binding rule: auth method not found")
-    created = existing.create_index if existing is not None else txn.index
-    txn.put(txn.tables.acl_binding_rules, row_id(rule.id), replace(rule, create_index=created, modify_index=txn.index))
+    put_indexed(txn, txn.tables.acl_binding_rules, row_id(rule.id), rule)
     txn.raise_index(BINDING_RULES)
 
 
 def delete_binding_rule(txn: Txn, rule_id: str) -> None:
     """Delete a binding rule; unknown ones are fine."""
-    if txn.tables.acl_binding_rules.get(row_id(rule_id)) is not None:
-        txn.delete(txn.tables.acl_binding_rules, row_id(rule_id))
-        txn.set_index(BINDING_RULES)
+    delete_known(txn, txn.tables.acl_binding_rules, row_id(rule_id), BINDING_RULES)
 
 
 def put_auth_method(txn: Txn, method: ACLAuthMethod) -> None:
@@ -343,11 +310,7 @@ def put_auth_method(txn: Txn, method: ACLAuthMethod) -> None:
         raise RPCError("Missing ACL Auth Method Name")
     if not method.type:
         raise RPCError("Missing ACL Auth Method Type")
-    existing = txn.tables.acl_auth_methods.get(fold(method.name))
-    created = existing.create_index if existing is not None else txn.index
-    txn.put(
-        txn.tables.acl_auth_methods, fold(method.name), replace(method, create_index=created, modify_index=txn.index)
-    )
+    put_indexed(txn, txn.tables.acl_auth_methods, fold(method.name), method)
     txn.raise_index(AUTH_METHODS)
 
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, protocol_of
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
-from pyconsul_agent.state.store import ServiceRow, Store, node_prefix
+from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceName, ServiceNode, Weights
@@ -28,10 +28,6 @@ ZERO_WEIGHTS = Weights()
 
 T = TypeVar("T")
 RowT = TypeVar("RowT", ServiceRow, HealthCheck)
-
-
-def _key(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")
 
 
 def matches_meta(node: Node | None, filters: Mapping[str, str] | None) -> bool:
@@ -143,11 +139,11 @@ def instances(
         rows = rows + gateways
     indexes = _service_indexes(rows) + [f"service.{hidden}" for hidden in store.hidden_services]
     if not indexes:
-        watch.row(INDEX, _key(f"service.{name}"))
+        watch.row(INDEX, raw(f"service.{name}"))
         own = _service_indexes(store.tables.services.lookup("name", fold(name)))
         return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []
     for entry in indexes:
-        watch.row(INDEX, _key(entry))
+        watch.row(INDEX, raw(entry))
     return max(floor, store.index(*indexes)), rows
 
 
@@ -178,7 +174,7 @@ def behind_gateways(store: Store, watch: WatchSet, name: str, kind: str) -> tupl
         gateway = mapping.gateway.name
         rows = store.tables.services.lookup("name", fold(gateway))
         watch.lookup(SERVICES, "name", fold(gateway))
-        watch.row(INDEX, _key(f"service.{gateway}"))
+        watch.row(INDEX, raw(f"service.{gateway}"))
         own = store.index(f"service.{gateway}") if rows else store.index(EXTINCTION)
         index = max(index, mapping.modify_index, own)
         found += rows

@@ -120,7 +120,7 @@ def _normalized_proxy(entry: ProxyConfigEntry) -> ProxyConfigEntry:
     return replace(entry, kind=kind_of(entry), name=PROXY_GLOBAL)
 
 
-def _validate_meta(entry: ProxyConfigEntry | MeshConfigEntry) -> None:
+def _validate_meta(entry: Any) -> None:
     if problems := meta_problems(entry.meta):
         raise several(problems)
 
@@ -131,8 +131,7 @@ def _validate_meta(entry: ProxyConfigEntry | MeshConfigEntry) -> None:
 def _require_name(entry: ServiceRouterConfigEntry | ServiceSplitterConfigEntry | ServiceResolverConfigEntry) -> None:
     if not entry.name:
         raise RPCError("Name is required")
-    if problems := meta_problems(entry.meta):
-        raise several(problems)
+    _validate_meta(entry)
 
 
 def _normalized_route(route: ServiceRoute) -> ServiceRoute:
@@ -354,8 +353,7 @@ def _normalized_ingress(entry: IngressGatewayConfigEntry) -> IngressGatewayConfi
 
 
 def _validate_ingress(entry: IngressGatewayConfigEntry, presented: Presented) -> None:
-    if problems := meta_problems(entry.meta):
-        raise several(problems)
+    _validate_meta(entry)
     ports = set()
     for listener in entry.listeners or ():
         if listener.port in ports:
@@ -407,8 +405,7 @@ def _validate_host(host: str, *, tls: bool) -> None:
 
 
 def _validate_terminating(entry: TerminatingGatewayConfigEntry) -> None:
-    if problems := meta_problems(entry.meta):
-        raise several(problems)
+    _validate_meta(entry)
     seen = set()
     for service in entry.services or ():
         if not service.name:

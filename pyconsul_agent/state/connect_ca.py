@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import SINGLETON, Store, Txn, raw
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARoot
@@ -43,9 +44,7 @@ def set_config(txn: Txn, wanted: CAConfiguration, *, compare: bool = False) -> b
     if compare and (existing.modify_index if existing is not None else 0) != wanted.modify_index:
         raise RPCError("ModifyIndex did not match existing")
     cluster = wanted.cluster_id or (existing.cluster_id if existing is not None else "")
-    created = existing.create_index if existing is not None else txn.index
-    row = replace(wanted, cluster_id=cluster, create_index=created, modify_index=txn.index)
-    txn.put(txn.tables.ca_config, SINGLETON, row)
+    put_indexed(txn, txn.tables.ca_config, SINGLETON, wanted, cluster_id=cluster)
     return True
 
 
@@ -70,18 +69,14 @@ def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
 
 def set_provider_state(txn: Txn, state: CAConsulProviderState) -> bool:
     """Store the state of a built-in provider."""
-    existing = txn.tables.ca_provider.get(raw(state.id))
-    created = existing.create_index if existing is not None else txn.index
-    txn.put(txn.tables.ca_provider, raw(state.id), replace(state, create_index=created, modify_index=txn.index))
+    put_indexed(txn, txn.tables.ca_provider, raw(state.id), state)
     txn.set_index(BUILTIN)
     return True
 
 
 def delete_provider_state(txn: Txn, provider_id: str) -> bool:
     """Delete the state of a built-in provider; unknown ones are fine."""
-    if txn.tables.ca_provider.get(raw(provider_id)) is not None:
-        txn.delete(txn.tables.ca_provider, raw(provider_id))
-        txn.set_index(BUILTIN)
+    delete_known(txn, txn.tables.ca_provider, raw(provider_id), BUILTIN)
     return True
 
 

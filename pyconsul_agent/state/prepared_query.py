@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state.kv import find_session
+from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import Store, Txn, is_template, row_id, uuid_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
@@ -54,7 +53,6 @@ def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
         key = uuid_key(query.id)
     except ValueError as error:
         raise RPCError(f"failed prepared query lookup: index error: {error}") from error
-    existing = table.get(key)
     if query.name:
         if _taken(table.lookup("any_name", fold(query.name)), query):
             raise RPCError(f"name '{query.name}' aliases an existing query name")
@@ -66,18 +64,14 @@ def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
         raise RPCError(f'invalid session "{query.session}"')
     if is_template(query) and query.template.type != NAME_PREFIX_MATCH:
         raise RPCError(f"failed compiling template: Bad Template.Type '{query.template.type}'")
-    created = existing.create_index if existing else txn.index
-    row = replace(query, create_index=created, modify_index=txn.index)
-    txn.put(table, key, row)
+    row = put_indexed(txn, table, key, query)
     txn.set_index(QUERIES)
     return row
 
 
 def delete(txn: Txn, query_id: str) -> None:
     """Delete a query; unknown ones are fine."""
-    if txn.tables.prepared_queries.get(row_id(query_id)) is not None:
-        txn.delete(txn.tables.prepared_queries, row_id(query_id))
-        txn.set_index(QUERIES)
+    delete_known(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES)
 
 
 def _taken(rows: list[PreparedQuery], query: PreparedQuery) -> bool:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import SINGLETON, Store, Tables, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
@@ -43,26 +42,19 @@ def set_autopilot_config(txn: Txn, config: AutopilotConfig, *, compare: bool = F
     existing = txn.tables.autopilot.get(SINGLETON)
     if compare and (existing is None or existing.modify_index != config.modify_index):
         return False
-    created = existing.create_index if existing else txn.index
-    txn.put(txn.tables.autopilot, SINGLETON, replace(config, create_index=created, modify_index=txn.index))
+    put_indexed(txn, txn.tables.autopilot, SINGLETON, config)
     return True
 
 
 def set_metadata(txn: Txn, entry: SystemMetadataEntry) -> None:
     """Store one pair."""
-    key = fold(entry.key)
-    existing = txn.tables.system_metadata.get(key)
-    created = existing.create_index if existing else txn.index
-    txn.put(txn.tables.system_metadata, key, replace(entry, create_index=created, modify_index=txn.index))
+    put_indexed(txn, txn.tables.system_metadata, fold(entry.key), entry)
     txn.set_index(SYSTEM_METADATA)
 
 
 def delete_metadata(txn: Txn, name: str) -> None:
     """Delete one pair; unknown ones are fine."""
-    key = fold(name)
-    if txn.tables.system_metadata.get(key) is not None:
-        txn.delete(txn.tables.system_metadata, key)
-        txn.set_index(SYSTEM_METADATA)
+    delete_known(txn, txn.tables.system_metadata, fold(name), SYSTEM_METADATA)
 
 
 def federation_state(store: Store, watch: WatchSet, datacenter: str) -> tuple[int, FederationState | None]:
@@ -79,21 +71,11 @@ def federation_states(store: Store, watch: WatchSet) -> tuple[int, list[Federati
 
 def set_federation_state(txn: Txn, state: FederationState) -> None:
     """Store a datacenter's state."""
-    key = fold(state.datacenter)
-    existing = txn.tables.federation_states.get(key)
-    row = replace(
-        state,
-        create_index=existing.create_index if existing else txn.index,
-        modify_index=txn.index,
-        primary_modify_index=state.primary_modify_index or txn.index,
-    )
-    txn.put(txn.tables.federation_states, key, row)
+    in_primary = state.primary_modify_index or txn.index
+    put_indexed(txn, txn.tables.federation_states, fold(state.datacenter), state, primary_modify_index=in_primary)
     txn.set_index(FEDERATION_STATES)
 
 
 def delete_federation_state(txn: Txn, datacenter: str) -> None:
     """Delete a datacenter's state; unknown ones are fine."""
-    key = fold(datacenter)
-    if txn.tables.federation_states.get(key) is not None:
-        txn.delete(txn.tables.federation_states, key)
-        txn.set_index(FEDERATION_STATES)
+    delete_known(txn, txn.tables.federation_states, fold(datacenter), FEDERATION_STATES)

@@ -1,0 +1,27 @@
+"""The two writes that most small tables have: storing a row with its raft indexes, and deleting one if it is there."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, TypeVar, cast
+
+from pyconsul_agent.state.store import Txn
+from pyconsul_agent.state.table import Table
+
+RowT = TypeVar("RowT")
+
+
+def put_indexed(txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: Any) -> RowT:
+    """Store `row` with `changes`, modified now and created when the row that it replaces was. Returns it as stored."""
+    existing: Any = table.get(key)
+    created = txn.index if existing is None else existing.create_index
+    stored: RowT = replace(cast(Any, row), create_index=created, modify_index=txn.index, **changes)
+    txn.put(table, key, stored)
+    return stored
+
+
+def delete_known(txn: Txn, table: Table[Any], key: bytes, index: str) -> None:
+    """Delete a row and set the entry `index` of the index table; nothing happens if the row is not there."""
+    if table.get(key) is not None:
+        txn.delete(table, key)
+        txn.set_index(index)
