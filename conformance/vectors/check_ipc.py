@@ -22,7 +22,6 @@ from pyconsul_agent.wire.ipc import (
     Members,
     Messages,
     Monitor,
-    OldRequestHeader,
     RequestHeader,
     ResponseHeader,
     Stop,
@@ -31,6 +30,7 @@ from pyconsul_agent.wire.ipc import (
     encode,
 )
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
+from testbed.formats import OldRequestHeader
 
 KEY_COMMANDS = ("list-keys", "install-key", "use-key", "remove-key")
 REQUESTS: dict[str, Any] = {

@@ -49,6 +49,7 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest, TombstoneRequest
 from pyconsul_agent.wire import msgpack, raft, snapshot
 from pyconsul_agent.wire.snapshot_records import records_of
+from testbed.formats import decode_entries
 
 Vector = dict[str, Any]
 
@@ -165,7 +166,7 @@ def transport_snapshot(case: Vector) -> None:
     assert isinstance(request, InstallSnapshotRequest)
     same(request.size, len(stream), "size")
     servers = raft.decode_configuration(request.configuration or b"")
-    same(raft.encode_configuration(servers), request.configuration, "servers")
+    same(msgpack.encode(servers), request.configuration, "servers")
     same(decoder.take(request.size), stream[:5], "first bytes")
     decoder.feed(stream[5:] + bytes.fromhex(case["hex"]))
     same(decoder.take(request.size - 5), stream[5:], "last bytes")
@@ -220,13 +221,14 @@ def log_entry(row: Vector) -> None:
             "Type": row["log_type"],
         }
     )
-    entry = raft.decode_entry(packed)
+    batch = b"\x91" + packed
+    (entry,) = decode_entries(batch)
     same((entry.index, entry.term, entry.type, entry.data), (row["index"], row["term"], row["log_type"], data))
-    same(raft.encode_entry(entry), packed, "encoded")
-    same(raft.decode_entries(raft.encode_entries((entry,))), (entry,), "in a batch")
+    same(msgpack.encode(entry), packed, "encoded")
+    same(raft.encode_entries((entry,)), batch, "in a batch")
     if entry.type == EntryType.CONFIGURATION:
         assert data is not None
-        same(raft.encode_configuration(raft.decode_configuration(data)), data, "configuration")
+        same(msgpack.encode(raft.decode_configuration(data)), data, "configuration")
 
 
 def command(data: bytes) -> None:

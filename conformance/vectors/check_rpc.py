@@ -24,7 +24,6 @@ from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, Single, decode, encode, pack, plain, unpack
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader, ResponseHeader
-from pyconsul_agent.wire.snapshot import read_archive
 from pyconsul_agent.wire.yamux import Session
 from pyconsul_agent.wire.yamux_frames import (
     ACK,
@@ -39,6 +38,7 @@ from pyconsul_agent.wire.yamux_frames import (
     StreamOpened,
     encode_header,
 )
+from testbed.formats import read_archive
 
 Vector = dict[str, Any]
 
@@ -58,7 +58,8 @@ FLATTENED = {
     "EnterpriseMeta": "Node",
     "ACLAuthMethodEnterpriseFields": "ACLAuthMethod",
     "ACLAuthMethodEnterpriseMeta": "ACLToken",
-    "acl.EnterprisePolicyRules": "acl.PolicyRules",
+    "acl.EnterprisePolicyRules": "acl.Policy",
+    "acl.PolicyRules": "acl.Policy",
     "acl.EnterpriseRule": "acl.KeyRule",
 }
 """Structs that travel only as part of others, each with one that it is part of."""

@@ -26,6 +26,7 @@ from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringResponses
 from pyconsul_agent.wire import ipc
 from pyconsul_agent.wire.msgpack import build
+from testbed.formats import OldRequestHeader
 
 VECTORS = Path(__file__).resolve().parents[1] / "vectors" / "ipc"
 
@@ -109,7 +110,7 @@ def decoded(message: dict[str, Any]) -> object:
         return ipc.decode_body(ipc.ResponseHeader, value)
     if message["kind"] == "header":
         header = ipc.decode_header(value, ipc.RequestHeader())
-        return header if "Token" in message["value"] else ipc.OldRequestHeader(command=header.command, seq=header.seq)
+        return header if "Token" in message["value"] else OldRequestHeader(command=header.command, seq=header.seq)
     forms = REQUEST_FORMS if message["dir"] == "c2s" else ANSWER_FORMS
     form: Any = forms[message["of"]]
     return build(form, value) if message["of"] == "stats" else ipc.decode_body(form, value)

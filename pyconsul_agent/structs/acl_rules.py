@@ -63,29 +63,6 @@ class SessionRule:
 
 
 @struct
-class PolicyRules:
-    """Consul's `acl.PolicyRules`."""
-
-    acl: str = wire("ACL", default="")
-    agents: tuple[AgentRule, ...] | None = wire("Agents", default=None)
-    agent_prefixes: tuple[AgentRule, ...] | None = wire("AgentPrefixes", default=None)
-    keys: tuple[KeyRule, ...] | None = wire("Keys", default=None)
-    key_prefixes: tuple[KeyRule, ...] | None = wire("KeyPrefixes", default=None)
-    nodes: tuple[NodeRule, ...] | None = wire("Nodes", default=None)
-    node_prefixes: tuple[NodeRule, ...] | None = wire("NodePrefixes", default=None)
-    services: tuple[ServiceRule, ...] | None = wire("Services", default=None)
-    service_prefixes: tuple[ServiceRule, ...] | None = wire("ServicePrefixes", default=None)
-    sessions: tuple[SessionRule, ...] | None = wire("Sessions", default=None)
-    session_prefixes: tuple[SessionRule, ...] | None = wire("SessionPrefixes", default=None)
-    events: tuple[EventRule, ...] | None = wire("Events", default=None)
-    event_prefixes: tuple[EventRule, ...] | None = wire("EventPrefixes", default=None)
-    prepared_queries: tuple[PreparedQueryRule, ...] | None = wire("PreparedQueries", default=None)
-    prepared_query_prefixes: tuple[PreparedQueryRule, ...] | None = wire("PreparedQueryPrefixes", default=None)
-    keyring: str = wire("Keyring", default="")
-    operator: str = wire("Operator", default="")
-
-
-@struct
 class ParsedPolicy:
     """Consul's `acl.Policy`."""
 

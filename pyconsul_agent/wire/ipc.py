@@ -51,14 +51,6 @@ class RequestHeader:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OldRequestHeader:
-    """The header of a 0.5 client."""
-
-    command: str = wire("Command", "")
-    seq: int = wire("Seq", 0)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ResponseHeader:
     """What every answer begins with; no error is success."""
 

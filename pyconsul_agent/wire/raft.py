@@ -247,18 +247,6 @@ def _check_entry(entry: LogEntry) -> None:
 # --- log entries ------------------------------------------------------------------------------------------------
 
 
-def encode_entry(entry: LogEntry) -> bytes:
-    """One log entry as a map, as peers and BoltDB files hold it."""
-    return msgpack.encode(entry)
-
-
-def decode_entry(data: bytes) -> LogEntry:
-    """The log entry in `data`. Raises DecodeError."""
-    entry = msgpack.decode(LogEntry, data)
-    _check_entry(entry)
-    return entry
-
-
 def encode_entries(entries: tuple[LogEntry, ...]) -> bytes:
     """A batch, as an array. Written out, not by way of `msgpack.plain`: this is what a leader sends all the time."""
     return msgpack.pack(
@@ -276,20 +264,7 @@ def encode_entries(entries: tuple[LogEntry, ...]) -> bytes:
     )
 
 
-def decode_entries(data: bytes) -> tuple[LogEntry, ...]:
-    """The batch in `data`. Raises DecodeError."""
-    entries = tuple(msgpack.decode(list[LogEntry], data))
-    for entry in entries:
-        _check_entry(entry)
-    return entries
-
-
 # --- configurations ---------------------------------------------------------------------------------------------
-
-
-def encode_configuration(configuration: Configuration) -> bytes:
-    """The data of a configuration entry."""
-    return msgpack.encode(configuration)
 
 
 def decode_configuration(data: bytes) -> Configuration:

@@ -402,11 +402,3 @@ def _octal(field: bytes) -> int:
     if not text or not all(0x30 <= digit <= 0x37 for digit in text):
         raise DecodeError(f"{READ_FAILED}{READING_FAILED}archive/tar: invalid tar header")
     return int(text, 8)
-
-
-def read_archive(data: bytes, *, state_bytes_max: int = STATE_BYTES_MAX) -> tuple[SnapshotMeta, bytes]:
-    """A whole archive that is in memory anyway. Raises DecodeError."""
-    state = bytearray()
-    reader = ArchiveReader(state.extend, state_bytes_max=state_bytes_max)
-    reader.feed(data)
-    return reader.finish(), bytes(state)

@@ -13,7 +13,7 @@ from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.server.recovery import recover_if_asked
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server
-from pyconsul_agent.wire.raft import encode_configuration
+from pyconsul_agent.wire import msgpack
 from testbed.loops import run_async
 from testbed.raft_cluster import Recorder
 
@@ -35,7 +35,7 @@ def server(folder: Path, number: int, *, term: int, index: int, among: Configura
             str(path / "raft"), blocking=env.blocking.worker("raft"), wall_ns=env.clock.wall_ns, log=Recorder()
         )
         await storage.load()
-        first = LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=encode_configuration(among))
+        first = LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=msgpack.encode(among))
         rest = [LogEntry(index=n, term=term, type=EntryType.NOOP) for n in range(2, index + 1)]
         await storage.commit(hard_state=HardState(term=term), entries=[first, *rest])
         await storage.close()

@@ -22,7 +22,8 @@ from pyconsul_agent.sim.process import ProcessKilled
 from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import InstallSnapshotRequest, SnapshotMeta, Suffrage, TimeoutNowRequest
-from pyconsul_agent.wire.raft import ReplyDecoder, encode_configuration, encode_request
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.raft import ReplyDecoder, encode_request
 from testbed.loops import run_async, run_sim
 from testbed.raft_cluster import ListMachine, Member, Recorder, configuration, simulate, small, until
 
@@ -618,7 +619,7 @@ def test_snapshot_that_the_state_machine_refuses_is_answered_with_its_reason():
             leader=f"10.0.0.{leader.number}:8300".encode(),
             last_log_index=1000,
             last_log_term=leader.node.term,
-            configuration=encode_configuration(configuration(1, 2, 3)),
+            configuration=msgpack.encode(configuration(1, 2, 3)),
             configuration_index=1,
             size=3,
         )

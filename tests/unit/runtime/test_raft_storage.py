@@ -23,7 +23,8 @@ from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta
-from pyconsul_agent.wire.raft import encode_configuration, encode_peers
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.raft import encode_peers
 from pyconsul_agent.wire.snapshot import Checksums, crc64, encode_meta
 from testbed.raft_cluster import Recorder
 
@@ -105,7 +106,7 @@ def test_empty_storage_is_the_initial_state(opened):
 
 def test_committed_transactions_are_found_again(opened):
     hard = HardState(7, 6, b"10.0.0.1:8300")
-    first = entry(1, data=encode_configuration(CONFIGURATION), type=EntryType.CONFIGURATION)
+    first = entry(1, data=msgpack.encode(CONFIGURATION), type=EntryType.CONFIGURATION)
     odd = [first, entry(2, data=None), entry(3, data=b"", extensions=b"e"), entry(4, 2)]
 
     async def scenario():

@@ -18,7 +18,8 @@ from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import RESTORE, SAVE, ArchiveStream, SnapshotAnswer, nothing
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.snapshot import read_archive, write_archive
+from pyconsul_agent.wire.snapshot import write_archive
+from testbed.formats import read_archive
 from testbed.memory_net import Recorder, run
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "rpc" / "snapshot-rpc.json"

@@ -18,6 +18,7 @@ from pyconsul_agent.structs.raft import (
     Suffrage,
 )
 from pyconsul_agent.wire import msgpack, raft
+from testbed.formats import decode_entries
 
 TRANSPORT = load(DEFAULT_FOLDER / "raft", "transport")
 
@@ -25,13 +26,13 @@ TRANSPORT = load(DEFAULT_FOLDER / "raft", "transport")
 def test_configuration_keeps_order_suffrage_and_ids():
     servers = (Server(suffrage=Suffrage.NONVOTER, id="b", address="b:1"), Server(id="a", address="a:1"))
     configuration = Configuration(servers=servers)
-    assert raft.decode_configuration(raft.encode_configuration(configuration)) == configuration
+    assert raft.decode_configuration(msgpack.encode(configuration)) == configuration
     assert raft.decode_peers(raft.encode_peers(configuration)).servers == (Server(id="a:1", address="a:1"),)
 
 
 def test_entry_of_an_old_server_without_time_and_extensions_decodes():
     data = msgpack.pack({"Data": b"x", "Index": 1, "Term": 1, "Type": 0})
-    assert raft.decode_entry(data) == LogEntry(index=1, term=1, data=b"x")
+    assert decode_entries(b"\x91" + data) == (LogEntry(index=1, term=1, data=b"x"),)
 
 
 def test_unknown_type_byte_is_refused():
@@ -77,10 +78,12 @@ def test_any_bytes_decode_or_raise_decode_error(data, step):
     with contextlib.suppress(DecodeError):
         decode_all(b"\x00" + data, step)
     with contextlib.suppress(DecodeError):
+        decode_all(b"\x00\x81\xa7Entries\x91" + data, step)
+    with contextlib.suppress(DecodeError):
         decoder = raft.ReplyDecoder()
         decoder.feed(data)
         decoder.next(AppendEntriesRequest)
-    for decode in (raft.decode_entry, raft.decode_configuration, raft.decode_peers, raft.decode_chunk_info):
+    for decode in (raft.decode_configuration, raft.decode_peers, raft.decode_chunk_info):
         with contextlib.suppress(DecodeError):
             decode(data)
 

@@ -14,6 +14,7 @@ from conformance.vectors.check_raft import members_of
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire import snapshot
+from testbed.formats import read_archive
 
 META = SnapshotMeta(
     id="2-9-1",
@@ -58,7 +59,7 @@ def test_crc64_is_go_s_ecma_and_continues():
 
 
 def test_members_in_another_order_are_taken():
-    meta, state = snapshot.read_archive(archive_of([GOOD[2], GOOD[1], GOOD[0]]))
+    meta, state = read_archive(archive_of([GOOD[2], GOOD[1], GOOD[0]]))
     assert (meta, state) == (META, b"hello")
 
 
@@ -118,7 +119,7 @@ BAD = {
 def test_bad_archive_is_refused(case):
     archive, reason = BAD[case]
     with pytest.raises(DecodeError) as raised:
-        snapshot.read_archive(archive)
+        read_archive(archive)
     assert str(raised.value).startswith(reason)
     # The same when it comes in the smallest pieces; only what zlib had not handed out yet may be told otherwise.
     reader = snapshot.ArchiveReader(lambda piece: None)
@@ -136,14 +137,14 @@ def test_an_archive_with_one_bit_flipped_is_refused_or_means_the_same(at, bit):
     bad = bytearray(good)
     bad[at % len(bad)] ^= 1 << bit
     try:
-        assert snapshot.read_archive(bytes(bad)) == (META, b"hello")
+        assert read_archive(bytes(bad)) == (META, b"hello")
     except DecodeError as error:
         assert "snapshot" in str(error) or "gzip" in str(error) or str(error) == "unexpected EOF"
 
 
 def test_state_over_the_limit_is_refused_before_it_is_read():
     with pytest.raises(DecodeError, match="larger than 4 bytes"):
-        snapshot.read_archive(archive_of(GOOD), state_bytes_max=4)
+        read_archive(archive_of(GOOD), state_bytes_max=4)
 
 
 def test_size_that_meta_does_not_admit_is_refused():
@@ -155,7 +156,7 @@ def test_size_that_meta_does_not_admit_is_refused():
     )
     bad = archive_of([("meta.json", meta_json), ("state.bin", b"hello"), ("SHA256SUMS", sums)])
     with pytest.raises(DecodeError, match="says 6"):
-        snapshot.read_archive(bad)
+        read_archive(bad)
 
 
 def test_writer_refuses_a_state_of_another_size():
@@ -182,6 +183,6 @@ def test_bomb_is_inflated_in_bounded_pieces_and_refused():
 @settings(max_examples=60, deadline=None)
 def test_any_bytes_are_read_or_raise_decode_error(data, packed):
     with contextlib.suppress(DecodeError):
-        snapshot.read_archive(gzip.compress(data) if packed else data)
+        read_archive(gzip.compress(data) if packed else data)
     with contextlib.suppress(DecodeError):
         snapshot.decode_meta(data)

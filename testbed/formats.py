@@ -1,0 +1,35 @@
+"""Forms and whole-value readers that only tests need. The readers go through the agent's own decoders."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.raft import AppendEntriesRequest, LogEntry, SnapshotMeta
+from pyconsul_agent.wire.raft import RequestDecoder
+from pyconsul_agent.wire.snapshot import STATE_BYTES_MAX, ArchiveReader
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OldRequestHeader:
+    """The header of a 0.5 client of the legacy RPC."""
+
+    command: str = wire("Command", "")
+    seq: int = wire("Seq", 0)
+
+
+def decode_entries(batch: bytes) -> tuple[LogEntry, ...]:
+    """A msgpack array of log entries, read as a follower reads it: inside AppendEntries. Raises DecodeError."""
+    decoder = RequestDecoder()
+    decoder.feed(b"\x00\x81\xa7Entries" + batch)
+    request = decoder.next()
+    assert isinstance(request, AppendEntriesRequest), "the batch is incomplete"
+    return request.entries or ()
+
+
+def read_archive(data: bytes, *, state_bytes_max: int = STATE_BYTES_MAX) -> tuple[SnapshotMeta, bytes]:
+    """A whole archive that is in memory anyway. Raises DecodeError."""
+    state = bytearray()
+    reader = ArchiveReader(state.extend, state_bytes_max=state_bytes_max)
+    reader.feed(data)
+    return reader.finish(), bytes(state)
