@@ -77,10 +77,6 @@ def _tcp(hosts: Sequence[str], port: int, scheme: str = "tcp") -> list[str]:
     return urls if port > 0 else []
 
 
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
-
-
 def _identity(options: Options, node_id: str) -> dict[str, Any]:
     return {
         "DevMode": options.dev_mode,
@@ -126,12 +122,12 @@ def _network(options: Options) -> dict[str, Any]:
             if ports.grpc_tls > 0
             else {}
         ),
-        "RPCAdvertiseAddr": f"tcp://{_bracketed(lan)}:{ports.server}",
-        "RPCBindAddr": f"tcp://{_bracketed(at.bind)}:{ports.server}",
-        "SerfAdvertiseAddrLAN": f"tcp://{_bracketed(lan)}:{ports.serf_lan}",
-        "SerfAdvertiseAddrWAN": f"tcp://{_bracketed(wan)}:{ports.serf_wan}" if has_wan else "",
-        "SerfBindAddrLAN": f"tcp://{_bracketed(at.serf_lan_bind)}:{ports.serf_lan}",
-        "SerfBindAddrWAN": f"tcp://{_bracketed(at.serf_wan_bind)}:{ports.serf_wan}" if has_wan else "",
+        "RPCAdvertiseAddr": f"tcp://{endpoint(lan, ports.server)}",
+        "RPCBindAddr": f"tcp://{endpoint(at.bind, ports.server)}",
+        "SerfAdvertiseAddrLAN": f"tcp://{endpoint(lan, ports.serf_lan)}",
+        "SerfAdvertiseAddrWAN": f"tcp://{endpoint(wan, ports.serf_wan)}" if has_wan else "",
+        "SerfBindAddrLAN": f"tcp://{endpoint(at.serf_lan_bind, ports.serf_lan)}",
+        "SerfBindAddrWAN": f"tcp://{endpoint(at.serf_wan_bind, ports.serf_wan)}" if has_wan else "",
         "TaggedAddresses": {**options.tagged_addresses, **tagged},
     }
 

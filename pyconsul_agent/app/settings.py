@@ -17,6 +17,7 @@ from pyconsul_agent.config.tls import suites_of
 from pyconsul_agent.config.validate import decode_key
 from pyconsul_agent.env.tls import TLSSettings
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.hostport import split
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.recursor import DNS_PORT
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -373,12 +374,7 @@ def dns_config(options: Options, tokens: OwnTokens) -> DNSConfig:
 
 def _recursor(text: str) -> tuple[str, int]:
     """`ip`, `ip:port` or `[ip]:port`."""
-    host, port = text, str(DNS_PORT)
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        port = rest.removeprefix(":") or port
-    elif text.count(":") == 1:
-        host, _, port = text.partition(":")
+    host, port = split(text, DNS_PORT)
     try:
         return str(ipaddress.ip_address(host)), int(port)
     except ValueError:

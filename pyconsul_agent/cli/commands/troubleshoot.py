@@ -15,6 +15,7 @@ from typing import Any
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.hostport import split
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration
@@ -174,12 +175,7 @@ def _or_none(api: API, path: str) -> Any:
 
 def dial_member(address: str, port: int) -> str:
     """Whether something listens at `host` or `host:port`: "" or what is wrong."""
-    host, given = address, str(port)
-    if address.startswith("["):
-        host, _, rest = address[1:].partition("]")
-        given = rest.removeprefix(":") or given
-    elif address.count(":") == 1:
-        host, _, given = address.partition(":")
+    host, given = split(address, port)
     try:
         socket.create_connection((host, int(given)), DIAL_S).close()
     except socket.gaierror:

@@ -44,7 +44,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     except BadWatch as error:
         return context.complain(str(error))
     api = context.api()
-    if context.text("filter") and (refusal := _filter_refusal(context, api)):
+    if context.text("filter") and (refusal := _filter_refusal(api)):
         return context.complain(refusal)
     try:
         api.get("/v1/agent/self").expect_ok()
@@ -65,7 +65,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0
 
 
-def _filter_refusal(context: Context, api: API) -> str:
+def _filter_refusal(api: API) -> str:
     """compat: 1.10.11 has no `-filter` here, and its servers would ignore one for the type `services`."""
     hint = f"-filter needs an agent with present_version {first_with('watch_filter')} or later."
     try:

@@ -10,7 +10,6 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 FormT = TypeVar("FormT")
 
 ENTERPRISE = "Namespaces are a Consul Enterprise feature"
-EMPTY = "EOF"
 
 
 def body_of(request: Request, form: type[FormT], title: str, *, may_be_empty: bool = False) -> FormT:
