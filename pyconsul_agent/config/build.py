@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent.config.definitions import OLD_SCRIPTS, SINGULAR, read
 from pyconsul_agent.config.options import Options, Raw
-from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 from pyconsul_agent.wire.go.mapstructure import Decoded
@@ -114,18 +114,11 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     defined = _definitions(source, outcome, warnings)
     kept = _check_section(source, _schema(Options), "", unknown, wrong, warnings) | defined
     if unknown:
-        raise ConfigError(many(f"invalid config key {path}" for path in unknown))
+        raise ConfigError(multi_error([f"invalid config key {path}" for path in unknown]))
     if wrong:
         lines = "".join(f"* {line}\n" for line in wrong)
         raise ConfigError(f"{len(wrong)} error(s) decoding:\n\n{lines}".rstrip("\n"))
     return kept, warnings
-
-
-def many(reasons: Any) -> str:
-    """Several errors as Go's multierror prints them."""
-    listed = list(reasons)
-    count = "1 error" if len(listed) == 1 else f"{len(listed)} errors"
-    return f"{count} occurred:\n" + "".join(f"\t* {reason}\n" for reason in listed) + "\n"
 
 
 def _lower(raw: Raw) -> dict[str, Any]:
@@ -350,7 +343,7 @@ def build(raw: Raw, *, warnings: tuple[str, ...] = (), dev_mode: bool = False) -
     wrong: list[str] = []
     values = _section_values(raw, Options, "", wrong)
     if wrong:
-        raise ConfigError(many(wrong))
+        raise ConfigError(multi_error(wrong))
     return Options(**values, old_scripts=tuple(raw.get(OLD_SCRIPTS, ())), warnings=warnings, dev_mode=dev_mode)
 
 

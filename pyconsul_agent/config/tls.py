@@ -9,11 +9,10 @@ from dataclasses import fields, replace
 from typing import TypeVar
 
 from pyconsul_agent.config.addresses import parse_ip
-from pyconsul_agent.config.build import many
 from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, ServerTLS
 from pyconsul_agent.env.certificates import HOST
 from pyconsul_agent.env.tls import SUITES, VERSIONS
-from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.errors import ConfigError, multi_error
 
 Port = TypeVar("Port", bound=PortTLS)
 
@@ -96,7 +95,9 @@ def _judged(port: Port) -> Port:
         raise ConfigError(f"TLSMinVersion: value {version} not supported, please specify one of [{known}]")
     for suite in suites_of(port):
         if suite not in SUITES:
-            raise ConfigError(many([f'tls_cipher_suites: invalid tls cipher suites: unsupported cipher "{suite}"']))
+            raise ConfigError(
+                multi_error([f'tls_cipher_suites: invalid tls cipher suites: unsupported cipher "{suite}"'])
+            )
     return replace(port, tls_min_version=version)
 
 

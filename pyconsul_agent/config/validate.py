@@ -12,14 +12,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
-from pyconsul_agent.config.build import many
 from pyconsul_agent.config.choices import check_choices
 from pyconsul_agent.config.definitions import doubts, problems
 from pyconsul_agent.config.options import Options, Performance, Resolved
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.config.tls import settled
 from pyconsul_agent.env.base import InterfaceAddress
-from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.service_rules import meta_problem
@@ -131,13 +130,13 @@ def _node_meta(options: Options) -> None:
 def _definitions(options: Options) -> None:
     """Services and checks that the agent would not start with."""
     if options.old_scripts and not (options.enable_script_checks or options.enable_local_script_checks):
-        paths = (f"invalid config key {path}: scripts are disabled on this agent" for path in options.old_scripts)
-        raise ConfigError(many(paths).rstrip("\n"))
+        paths = [f"invalid config key {path}: scripts are disabled on this agent" for path in options.old_scripts]
+        raise ConfigError(multi_error(paths).rstrip("\n"))
     for number, service in enumerate(options.services):
         if problem := unavailable(service, VersionGate(options.presented)):
             raise ConfigError(f"services[{number}]: {problem}")
     if found := list(problems(options.services, options.checks)):
-        raise ConfigError(many(found).rstrip("\n") if len(found) > 1 else found[0])
+        raise ConfigError(multi_error(found).rstrip("\n") if len(found) > 1 else found[0])
 
 
 # --- addresses -----------------------------------------------------------------------------------------------------
@@ -155,7 +154,7 @@ class _Expander:
         try:
             return tuple(expand(text, self._interfaces).split())
         except ConfigError as error:
-            raise ConfigError(many([f"{key}: {error}"])) from None
+            raise ConfigError(multi_error([f"{key}: {error}"])) from None
 
     def each(self, key: str, given: Sequence[str]) -> tuple[str, ...]:
         """The texts of a list. What holds no template stays as it is, and so does a cloud auto-join string."""
@@ -170,14 +169,14 @@ class _Expander:
                 if not unix:
                     raise ConfigError("DNS address cannot be a unix socket")
             elif parse_ip(part) is None:
-                raise ConfigError(many([f"{key}: invalid ip address: {part}"]))
+                raise ConfigError(multi_error([f"{key}: invalid ip address: {part}"]))
         return found or fallback
 
     def single(self, key: str, text: str, fallback: str) -> str:
         """One address, or `fallback` where none is given or found."""
         found = self.listeners(key, text, (), unix=True)
         if len(found) > 1:
-            raise ConfigError(many([f"{key}: multiple addresses found: {' '.join(found)}"]))
+            raise ConfigError(multi_error([f"{key}: multiple addresses found: {' '.join(found)}"]))
         if found and found[0].startswith("unix://"):
             raise ConfigError(f"{key} cannot be a unix socket")
         if text.strip() and not found:
