@@ -79,7 +79,6 @@ def offered(
     blocking = Blocking(store, consistency, env.random, waits=Waits(config.query_default_s, config.query_max_s))
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
-    default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
     families: Sequence[Family] = (
         Status(raft, raft, raft.position),
         Catalog(store, raft, blocking, near, datacenters.names, gate),
@@ -96,13 +95,10 @@ def offered(
         Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate),
         Internal(store, blocking, lambda name, payload: core.lan.user_event(name, payload)),
         RecordedMetrics(core.meters.recorder),
-        ManualIPs(store, raft, gate),
-        Topology(store, blocking, ca=connect.ca, datacenter=own, default_allow=default_allow),
         Keyrings(
             core.lan, core.wan, datacenter=own, datacenters=datacenters.names, elsewhere=forwarder.to_datacenter,
             names_permissions=config.presented.names_permissions,
         ),
-        Peerings(store, blocking),
         coordinates,
         AutopilotOperator(store, raft, blocking, standings),
         PreparedQueries(
@@ -112,17 +108,7 @@ def offered(
         ),
         RaftOperator(raft, raft, core.lan, standings, config.presented),
         UsageOperator(store, blocking, own, datacenters.others, remote),
-        ConfigEntries(
-            store, raft, blocking, prove=consistency.prove, connect_enabled=connect.is_on, gate=gate
-        ),
-        DiscoveryChains(store, blocking, datacenter=own, ca=connect.ca),
-        ConnectCA(store, blocking, ca=connect.ca),
-        FederationStates(store, raft, blocking),
-        Intentions(
-            store, raft, blocking,
-            uuid=env.uuid, wall_ns=env.clock.wall_ns, connect_enabled=connect.is_on,
-            default_allow=default_allow, gate=gate, follows_state=config.connect_follows_state,
-        ),
+        *_of_mesh(core, blocking, consistency, connect, gate, access),
         *access.families(blocking),
     )  # fmt: skip
     federation = Federation(
@@ -133,6 +119,32 @@ def offered(
         replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication, gate)
     endpoints = [endpoint for family in families for endpoint in family.endpoints()]
     return Offered(endpoints, coordinates, federation, connect, replication)
+
+
+def _of_mesh(
+    core: Core,
+    blocking: Blocking,
+    consistency: Consistency,
+    connect: ConnectSwitch,
+    gate: VersionGate,
+    access: AccessControl,
+) -> Sequence[Family]:
+    config, env, store, raft, own = core.config, core.env, core.store, core.raft, core.config.datacenter
+    default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
+    return (
+        ManualIPs(store, raft, gate),
+        Topology(store, blocking, ca=connect.ca, datacenter=own, default_allow=default_allow),
+        Peerings(store, blocking),
+        ConfigEntries(store, raft, blocking, prove=consistency.prove, connect_enabled=connect.is_on, gate=gate),
+        DiscoveryChains(store, blocking, datacenter=own, ca=connect.ca),
+        ConnectCA(store, blocking, ca=connect.ca),
+        FederationStates(store, raft, blocking),
+        Intentions(
+            store, raft, blocking,
+            uuid=env.uuid, wall_ns=env.clock.wall_ns, connect_enabled=connect.is_on,
+            default_allow=default_allow, gate=gate, follows_state=config.connect_follows_state,
+        ),
+    )  # fmt: skip
 
 
 def _ca_duty(core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> CADuty:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
 from pyconsul_agent.acl.policies import Authorizers
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.runtime.refusals import Refusals
 from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.tokens import RemoteTokens
@@ -20,13 +20,12 @@ from pyconsul_agent.server.acl.web import Web
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import address_of
-from pyconsul_agent.server.endpoints.acl.expanded import expanded
 from pyconsul_agent.server.endpoints.acl.legacy import LegacyACLs
 from pyconsul_agent.server.endpoints.acl.logins import AuthMethods, Logins
 from pyconsul_agent.server.endpoints.acl.policies import Policies
 from pyconsul_agent.server.endpoints.acl.resolving import Resolving
 from pyconsul_agent.server.endpoints.acl.roles import Roles
-from pyconsul_agent.server.endpoints.acl.shared import Place
+from pyconsul_agent.server.endpoints.acl.shared import ACLParts, Place
 from pyconsul_agent.server.endpoints.acl.tokens import Tokens
 from pyconsul_agent.server.leader.acl import ACLDuties
 from pyconsul_agent.server.leader.acl_replication import ACLReplication
@@ -44,26 +43,8 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
         has_tokens=config.is_primary or settings.token_replication,
         presented=config.presented,
     )
-    authorizers = Authorizers(default_allow=settings.default_allow)
+    tokens = _resolver(core, remote, settings, place, log)
 
-    def leader_has_acls_off() -> bool:
-        servers = core.directory.lan_servers
-        return any(server.acls == ACLS_OFF and address_of(server) == raft.leader_address for server in servers)
-
-    elsewhere = None
-    if not config.is_primary:
-        source = TokenSource(
-            remote, settings, authorizers, env.clock,
-            datacenter=config.datacenter, asks=primary, copies=StoredLinks(store),
-        )  # fmt: skip
-        cached = RemoteTokens(source.look_up, settings, authorizers, env.clock, log, opens_with_servers=False)
-        elsewhere = Primary(cached, source)
-    tokens = ServerTokens(
-        store, core.tokens, authorizers, log,
-        datacenter=config.datacenter, node_name=config.node_name, wall_ns=env.clock.wall_ns,
-        patience_s=config.hold_timeout_s, elsewhere=elsewhere, has_tokens=place.has_tokens,
-        leader_has_acls_off=leader_has_acls_off, names_bootstrap=config.presented.later_errors,
-    )  # fmt: skip
     duties = ACLDuties(
         store, raft, log,
         is_primary=config.is_primary, initial_management=settings.initial_management, presented=config.presented,
@@ -90,24 +71,17 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
     validators = Validators(web, env.clock)
 
     def families(blocking: Blocking) -> Sequence[Family]:
-        reset_file = ResetFile(env.files, env.blocking, config.data_dir, log)
-        stored = Tokens(
-            store, raft, blocking, tokens, remote, place, reset_file,
-            uuid=env.uuid, wall_ns=env.clock.wall_ns, expand=partial(expanded, store, settings, config.node_name),
-        )  # fmt: skip
+        parts = ACLParts(store, raft, blocking, remote, place, settings, log, env.uuid, env.clock.wall_ns)
+        stored = Tokens(parts, tokens, ResetFile(env.files, env.blocking, config.data_dir, log), config.node_name)
         return (
             stored,
-            AuthMethods(store, raft, blocking, validators, place, env.uuid),
-            Logins(store, stored, validators, place, remote),
-            Policies(store, raft, blocking, env.uuid, config.presented, log),
-            Roles(store, raft, blocking, env.uuid, config.presented),
+            AuthMethods(parts, validators),
+            Logins(parts, stored, validators),
+            Policies(parts),
+            Roles(parts),
             Resolving(store, blocking, lambda: ACLReplicationStatus() if replication is None else replication.status),
-            LegacyACLs(
-                store, raft, blocking, remote, log,
-                uuid=env.uuid, wall_ns=env.clock.wall_ns, datacenter=config.datacenter,
-                default_policy=settings.default_policy, policy_ttl_s=settings.policy_ttl_s,
-            ),
-        )  # fmt: skip
+            LegacyACLs(parts),
+        )
 
     return AccessControl(
         tokens=tokens,
@@ -121,3 +95,27 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
         duties=(("access control", duties.run), *(() if replication is None else replication.duties())),
         close=tokens.close,
     )
+
+
+def _resolver(core: Core, remote: Remote, settings: ACLSettings, place: Place, log: Log) -> ServerTokens:
+    config, clock, store = core.config, core.env.clock, core.store
+    authorizers = Authorizers(default_allow=settings.default_allow)
+
+    def leader_has_acls_off() -> bool:
+        servers = core.directory.lan_servers
+        return any(server.acls == ACLS_OFF and address_of(server) == core.raft.leader_address for server in servers)
+
+    elsewhere = None
+    if not config.is_primary:
+        source = TokenSource(
+            remote, settings, authorizers, clock,
+            datacenter=config.datacenter, asks=place.primary, copies=StoredLinks(store),
+        )  # fmt: skip
+        cached = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
+        elsewhere = Primary(cached, source)
+    return ServerTokens(
+        store, core.tokens, authorizers, log,
+        datacenter=config.datacenter, node_name=config.node_name, wall_ns=clock.wall_ns,
+        patience_s=config.hold_timeout_s, elsewhere=elsewhere, has_tokens=place.has_tokens,
+        leader_has_acls_off=leader_has_acls_off, names_bootstrap=config.presented.later_errors,
+    )  # fmt: skip

@@ -6,7 +6,6 @@ Such a token gets an accessor from the leader afterwards (`server.leader.acl`), 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import merged
@@ -16,13 +15,11 @@ from pyconsul_agent.acl.policies import MANAGEMENT, expires_ns
 from pyconsul_agent.acl.resolved import ANONYMOUS, ROOT_SECRETS
 from pyconsul_agent.acl.review import review
 from pyconsul_agent.acl.rules import parse_rules
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.server.acl.resolver import texts_of
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.endpoints.acl.shared import ACLFamily
+from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw
 from pyconsul_agent.state.watch import WatchSet
@@ -44,32 +41,8 @@ CLIENT = "client"
 SET, DELETE = "set", "delete"
 
 
-class LegacyACLs(StoreFamily):
+class LegacyACLs(ACLFamily):
     """Reads from the local store, writes through the log."""
-
-    def __init__(
-        self,
-        store: Store,
-        proposer: Proposer,
-        blocking: Blocking,
-        remote: Remote,
-        log: Log,
-        *,
-        uuid: Callable[[], str],
-        wall_ns: Callable[[], int],
-        datacenter: str,
-        default_policy: str,
-        policy_ttl_s: float,
-    ) -> None:
-        super().__init__(store, blocking)
-        self._proposer = proposer
-        self._remote = remote
-        self._log = log
-        self._uuid = uuid
-        self._wall_ns = wall_ns
-        self._datacenter = datacenter
-        self._default_policy = default_policy
-        self._policy_ttl = duration(policy_ttl_s)
 
     @serves(methods.APPLY)
     async def apply(self, request: ACLRequest) -> str:
@@ -126,7 +99,7 @@ class LegacyACLs(StoreFamily):
         token = acl_reads.token_by_secret(self._store, WatchSet(), request.acl)[1]
         if token is None or expires_ns(token) <= self._wall_ns():
             raise TokenNotFound
-        texts = texts_of(self._store, token, self._datacenter)
+        texts = texts_of(self._store, token, self._place.datacenter)
         if not texts:
             raise TokenNotFound
         mark = hashlib.blake2b(repr(texts).encode("utf-8", "surrogateescape"), digest_size=16).hexdigest()
@@ -134,14 +107,14 @@ class LegacyACLs(StoreFamily):
         if mark != request.etag:
             policy = parsed_policy(merged([parse_rules(text.rules, legacy=text.legacy) for text in texts]))
         reply = ACLPolicyResolveLegacyResponse(
-            etag=mark, parent=self._default_policy, policy=policy, ttl=self._policy_ttl
+            etag=mark, parent=self._settings.default_policy, policy=policy, ttl=duration(self._settings.policy_ttl_s)
         )
         return self._blocking.finish(reply)
 
     @serves(methods.BOOTSTRAP)
     async def bootstrap(self, request: DCSpecificRequest) -> ACL:
         """The first management token, in the old form."""
-        asked = ACLInitialTokenBootstrapRequest(datacenter=self._datacenter)
+        asked = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)
         token = await self._remote(methods.BOOTSTRAP_TOKENS, asked)
         return acl.legacy_of(token)
 

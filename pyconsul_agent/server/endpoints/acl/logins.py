@@ -6,7 +6,7 @@ They belong to each datacenter, if that stores tokens.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from pyconsul_agent import patterns
@@ -14,12 +14,10 @@ from pyconsul_agent.acl.logins.identity import bound, check_rule
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import NetError, PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.server.acl.validators import Validators, checked_type
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, Place, nothing_to_delete
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily, ACLParts
 from pyconsul_agent.server.endpoints.acl.tokens import LIFETIME_MIN, Tokens
-from pyconsul_agent.server.endpoints.family import Family, StoreFamily, queries, serves
+from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -64,18 +62,12 @@ NO_TOKENS = "Token replication is required for auth methods to function"
 GLOBAL = "global"
 
 
-class AuthMethods(StoreFamily):
+class AuthMethods(ACLFamily):
     """Who vouches for others, and what that is good for."""
 
-    def __init__(
-        self, store: Store, proposer: Proposer, blocking: Blocking, validators: Validators, place: Place,
-        uuid: Callable[[], str],
-    ) -> None:  # fmt: skip
-        super().__init__(store, blocking)
-        self._proposer = proposer
+    def __init__(self, parts: ACLParts, validators: Validators) -> None:
+        super().__init__(parts)
         self._validators = validators
-        self._place = place
-        self._uuid = uuid
 
     # --- auth methods ---------------------------------------------------------------------------------------------
 
@@ -138,7 +130,7 @@ class AuthMethods(StoreFamily):
             body = ACLAuthMethodBatchDeleteRequest(auth_method_names=(request.auth_method_name,))
             await propose(self._proposer, CommandType.ACL_AUTH_METHOD_DELETE, body)
         else:
-            nothing_to_delete("auth method", self._place.presented)
+            self._nothing_to_delete("auth method")
         return True
 
     # --- binding rules --------------------------------------------------------------------------------------------
@@ -196,19 +188,17 @@ class AuthMethods(StoreFamily):
             body = ACLBindingRuleBatchDeleteRequest(binding_rule_ids=(request.binding_rule_id,))
             await propose(self._proposer, CommandType.ACL_BINDING_RULE_DELETE, body)
         else:
-            nothing_to_delete("binding rule", self._place.presented)
+            self._nothing_to_delete("binding rule")
         return True
 
 
-class Logins(Family):
+class Logins(ACLFamily):
     """Exchanges credentials for tokens, and takes such tokens back."""
 
-    def __init__(self, store: Store, tokens: Tokens, validators: Validators, place: Place, remote: Remote) -> None:
-        self._store = store
+    def __init__(self, parts: ACLParts, tokens: Tokens, validators: Validators) -> None:
+        super().__init__(parts)
         self._tokens = tokens
         self._validators = validators
-        self._place = place
-        self._remote = remote
 
     @serves(methods.LOGIN)
     async def login(self, request: ACLLoginRequest) -> ACLToken:
@@ -255,7 +245,7 @@ class Logins(Family):
         if not token.auth_method:
             raise PermissionDenied
         if not token.local and not self._place.is_primary:
-            return await self._remote(methods.LOGOUT, replace(request, datacenter=self._place.primary))
+            return await self._in_primary(methods.LOGOUT, request)
         await self._tokens.remove(token)
         return True
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from pyconsul_agent.acl.identities import POLICY_NAME
 from pyconsul_agent.acl.review import review
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, nothing_to_delete
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily
+from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -34,29 +30,13 @@ from pyconsul_agent.structs.acl_requests import (
 )
 from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.version import Presented
 from pyconsul_agent.wire.go.gotypes import quote
 
 NAME_LENGTH_MAX = 128
 
 
-class Policies(StoreFamily):
+class Policies(ACLFamily):
     """Reads from the local store, writes through the log."""
-
-    def __init__(
-        self,
-        store: Store,
-        proposer: Proposer,
-        blocking: Blocking,
-        uuid: Callable[[], str],
-        presented: Presented,
-        log: Log,
-    ) -> None:
-        super().__init__(store, blocking)
-        self._log = log
-        self._presented = presented
-        self._proposer = proposer
-        self._uuid = uuid
 
     @queries(methods.POLICY_READ, row="policy")
     def read(self, request: ACLPolicyGetRequest, store: Store, watch: WatchSet) -> ACLPolicyResponse:
@@ -102,7 +82,7 @@ class Policies(StoreFamily):
         is_new_name = existing is None or existing.name != policy.name
         if is_new_name and (problem := self._name_problem(policy.name)):
             raise RPCError(
-                f"Invalid Policy: invalid Name. {problem if self._presented.later_errors else NAME_CHARACTERS}"
+                f"Invalid Policy: invalid Name. {problem if self._place.presented.later_errors else NAME_CHARACTERS}"
             )
         other = self._store.tables.acl_policies.first("name", fold(policy.name))
         if other is not None and other.id != policy.id:
@@ -120,7 +100,7 @@ class Policies(StoreFamily):
             return f"Length must be greater than 0 and less than {NAME_LENGTH_MAX}"
         if name.lower().startswith(("/", "builtin/")):
             return "Names cannot be prefixed with '/' or 'builtin/'"
-        if not POLICY_NAME.fullmatch(name) or ("/" in name and not self._presented.policy_name_slash):
+        if not POLICY_NAME.fullmatch(name) or ("/" in name and not self._place.presented.policy_name_slash):
             return "Only alphanumeric characters, a single '/', '-' and '_' are allowed"
         return ""
 
@@ -129,7 +109,7 @@ class Policies(StoreFamily):
         """Delete a policy; the reply is its name, empty if there is none."""
         policy = acl_reads.policy(self._store, WatchSet(), request.policy_id)[1]
         if policy is None:
-            nothing_to_delete("policy", self._presented)
+            self._nothing_to_delete("policy")
             return ""
         if policy.id in BUILTIN_POLICIES:
             raise RPCError(f"Delete operation not permitted on the builtin {BUILTIN_POLICIES[policy.id].name} policy")

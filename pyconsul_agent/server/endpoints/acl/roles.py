@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from pyconsul_agent.acl.identities import ROLE_NAME, node_identities, service_identities, templated_policies
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, linked, nothing_to_delete
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily, linked
+from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -30,20 +27,11 @@ from pyconsul_agent.structs.acl_requests import (
     ACLRoleSetRequest,
 )
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.version import Presented
 from pyconsul_agent.wire.go.gotypes import quote
 
 
-class Roles(StoreFamily):
+class Roles(ACLFamily):
     """Reads from the local store, writes through the log."""
-
-    def __init__(
-        self, store: Store, proposer: Proposer, blocking: Blocking, uuid: Callable[[], str], presented: Presented
-    ) -> None:
-        super().__init__(store, blocking)
-        self._presented = presented
-        self._proposer = proposer
-        self._uuid = uuid
 
     @queries(methods.ROLE_READ, row="role")
     def read(self, request: ACLRoleGetRequest, store: Store, watch: WatchSet) -> ACLRoleResponse:
@@ -95,7 +83,7 @@ class Roles(StoreFamily):
             id=role.id or self._uuid(),
             policies=linked(self._store.tables.acl_policies, role.policies, "policy"),
             service_identities=service_identities(
-                role.service_identities, "role", narrowed=self._presented.narrowed_identities
+                role.service_identities, "role", narrowed=self._place.presented.narrowed_identities
             ),
             node_identities=node_identities(role.node_identities, "role"),
             templated_policies=templated_policies(role.templated_policies),
@@ -106,7 +94,7 @@ class Roles(StoreFamily):
         """Delete a role; the reply is its name, empty if there is none."""
         role = acl_reads.role(self._store, WatchSet(), request.role_id)[1]
         if role is None:
-            nothing_to_delete("role", self._presented)
+            self._nothing_to_delete("role")
             return ""
         await propose(self._proposer, CommandType.ACL_ROLE_DELETE, ACLRoleBatchDeleteRequest(role_ids=(role.id,)))
         return role.name

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TypeVar
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any, TypeVar
 
+from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.records import dataclass
-from pyconsul_agent.state.store import row_id
+from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily
+from pyconsul_agent.server.seams import Proposer, Remote
+from pyconsul_agent.state.store import Store, row_id
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLRolePolicyLink, ACLTokenPolicyLink, ACLTokenRoleLink
 from pyconsul_agent.structs.base import Duration, duration
+from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.go.gotypes import quote
 
+ReplyT = TypeVar("ReplyT")
 LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink)
 
 NAME_CHARACTERS = "Only alphanumeric characters, '-' and '_' are allowed"
@@ -46,10 +54,41 @@ class Place:
             raise RPCError(text)
 
 
-def nothing_to_delete(what: str, presented: Presented) -> None:
-    """Raises RPCError in later versions, where deleting what does not exist is no success."""
-    if presented.missing_policy_404:
-        raise RPCError(f"{what} does not exist: {TokenNotFound()}")
+@dataclass(frozen=True, slots=True)
+class ACLParts:
+    """What the families of ACL endpoints share."""
+
+    store: Store
+    proposer: Proposer
+    blocking: Blocking
+    remote: Remote
+    place: Place
+    settings: ACLSettings
+    log: Log
+    uuid: Callable[[], str]
+    wall_ns: Callable[[], int]
+
+
+class ACLFamily(StoreFamily):
+    """Reads from the local store, writes through the log."""
+
+    def __init__(self, parts: ACLParts) -> None:
+        super().__init__(parts.store, parts.blocking)
+        self._proposer = parts.proposer
+        self._remote = parts.remote
+        self._place = parts.place
+        self._settings = parts.settings
+        self._log = parts.log
+        self._uuid = parts.uuid
+        self._wall_ns = parts.wall_ns
+
+    async def _in_primary(self, method: Method[Any, ReplyT], request: Any) -> ReplyT:
+        return await self._remote(method, replace(request, datacenter=self._place.primary))
+
+    def _nothing_to_delete(self, what: str) -> None:
+        """Raises RPCError in later versions, where deleting what does not exist is no success."""
+        if self._place.presented.missing_policy_404:
+            raise RPCError(f"{what} does not exist: {TokenNotFound()}")
 
 
 def linked(

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.filters import visible
@@ -13,11 +13,10 @@ from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import ACLS_OFF, ANONYMOUS, ResolvedToken, TokenResolver
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.server.acl.reset_file import ResetFile
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.acl.shared import Place, linked, nothing_to_delete
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.endpoints.acl.expanded import expanded
+from pyconsul_agent.server.endpoints.acl.shared import ACLFamily, ACLParts, linked
+from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw, row_id
 from pyconsul_agent.state.watch import WatchSet
@@ -49,32 +48,14 @@ LIFETIME_MIN = duration(60.0)
 LOCAL_TOKENS_OFF = "Local tokens are disabled"
 
 
-class Tokens(StoreFamily):
+class Tokens(ACLFamily):
     """Reads from the local store, writes through the log of the datacenter that owns the token."""
 
-    def __init__(
-        self,
-        store: Store,
-        proposer: Proposer,
-        blocking: Blocking,
-        resolver: TokenResolver,
-        remote: Remote,
-        place: Place,
-        reset_file: ResetFile,
-        *,
-        uuid: Callable[[], str],
-        wall_ns: Callable[[], int],
-        expand: Callable[[WatchSet, ACLTokenResponse], ACLTokenResponse],
-    ) -> None:
-        super().__init__(store, blocking)
-        self._expand = expand
-        self._proposer = proposer
+    def __init__(self, parts: ACLParts, resolver: TokenResolver, reset_file: ResetFile, node_name: str) -> None:
+        super().__init__(parts)
         self._resolver = resolver
-        self._remote = remote
-        self._place = place
         self._reset_file = reset_file
-        self._uuid = uuid
-        self._wall_ns = wall_ns
+        self._expand = partial(expanded, parts.store, parts.settings, node_name)
 
     # --- reads ----------------------------------------------------------------------------------------------------
 
@@ -82,7 +63,7 @@ class Tokens(StoreFamily):
     async def read(self, request: ACLTokenGetRequest) -> ACLTokenResponse:
         """One token, or none: by secret to whoever knows it, by accessor to those who may read ACLs."""
         if not self._place.has_tokens or self._awaits_copy(request):
-            return await self._remote(methods.TOKEN_READ, replace(request, datacenter=self._place.primary))
+            return await self._in_primary(methods.TOKEN_READ, request)
         by_secret = request.token_id_type == BY_SECRET
         find = acl_reads.token_by_secret if by_secret else acl_reads.token_by_accessor
 
@@ -120,7 +101,7 @@ class Tokens(StoreFamily):
     async def list(self, request: ACLTokenListRequest) -> ACLTokenListResponse:
         """Tokens, those of both kinds if neither is asked for."""
         if not self._place.has_tokens:
-            return await self._remote(methods.TOKEN_LIST, replace(request, datacenter=self._place.primary))
+            return await self._in_primary(methods.TOKEN_LIST, request)
         both = request.include_local == request.include_global
 
         def wanted(token: ACLToken) -> bool:
@@ -152,7 +133,7 @@ class Tokens(StoreFamily):
         """Create a token, or replace what may change of the one with its accessor."""
         token = request.acl_token
         if not self._is_here(token):
-            return await self._remote(methods.TOKEN_SET, replace(request, datacenter=self._place.primary))
+            return await self._in_primary(methods.TOKEN_SET, request)
         if token.accessor_id and not request.create:
             return await self.store(self._changed(token))
         if token.auth_method:
@@ -264,7 +245,7 @@ class Tokens(StoreFamily):
         if self._place.has_tokens:
             known = acl_reads.token_by_accessor(self._store, WatchSet(), request.acl_token.accessor_id)[1]
         if not self._place.is_primary and (known is None or not known.local):
-            return await self._remote(methods.TOKEN_CLONE, replace(request, datacenter=self._place.primary))
+            return await self._in_primary(methods.TOKEN_CLONE, request)
         if known is None or self._is_over(known):
             raise (
                 TokenNotFound(f"token does not exist: {TokenNotFound()}")
@@ -298,9 +279,9 @@ class Tokens(StoreFamily):
         if known is not None and who.token is not None and who.token.secret_id == known.secret_id:
             raise RPCError("Deletion of the request's authorization token is not permitted")
         if not self._place.is_primary and (known is None or not known.local):
-            return await self._remote(methods.TOKEN_DELETE, replace(request, datacenter=self._place.primary))
+            return await self._in_primary(methods.TOKEN_DELETE, request)
         if known is None:
-            nothing_to_delete("token", self._place.presented)
+            self._nothing_to_delete("token")
             return ""
         await self.remove(known)
         return known.accessor_id
