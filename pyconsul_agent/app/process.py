@@ -24,6 +24,7 @@ from pyconsul_agent.env.heap import Heap
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.signals import on_signals
+from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, one_line
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
@@ -135,8 +136,9 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             _write(banner(options, node_id=agent.node_id, encrypted=agent.delegate.gossip_encrypted))
             logs.release()
         if await _start(agent, signals, logs):
-            opened.callback(asyncio.create_task(Heap().keep(agent.restored)).cancel)
-            opened.callback(asyncio.create_task(_import_essentials(options, log)).cancel)
+            tasks = TaskOwner(log)
+            opened.callback(tasks.start_task(Heap().keep(agent.restored), "heap").cancel)
+            opened.callback(tasks.start_task(_import_essentials(options, log), "imports").cancel)
             opened.enter_context(pid_file(options.pid_file, log))
             log.event("agent_running")
             if address := ui_address(options):

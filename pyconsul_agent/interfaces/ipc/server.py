@@ -17,6 +17,7 @@ from pyconsul_agent.acl.resolved import RightEnded
 from pyconsul_agent.env.base import Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.interfaces.ipc.gate import CommandGate, Peer
@@ -183,7 +184,6 @@ class _Stream:
 
     seq: int
     monitor: LogMonitor
-    task: asyncio.Task[None]
 
 
 class _Ended(Exception):
@@ -203,6 +203,7 @@ class Session:
         self._handshake_done = False
         self._body_may_follow = False
         self._stream: _Stream | None = None
+        self._tasks = TaskOwner(shared.log)
 
     async def run(self) -> None:
         """Serve until the client goes away or breaks the rules. Raises OSError and TimeoutError of the connection."""
@@ -296,8 +297,8 @@ class Session:
         wake = asyncio.Event()
         monitor = shared.actions.monitor(level, wake.set)
         shared.monitors += 1
-        task = asyncio.get_running_loop().create_task(self._pump(self._header.seq, monitor, wake, peer))
-        self._stream = _Stream(self._header.seq, monitor, task)
+        self._stream = _Stream(self._header.seq, monitor)
+        self._tasks.start(self._pump(self._header.seq, monitor, wake, peer), "monitor")
 
     async def _pump(self, seq: int, monitor: LogMonitor, wake: asyncio.Event, peer: Peer) -> None:
         """Write the log's lines as fast as the client takes them, and log how many it loses.
@@ -348,8 +349,7 @@ class Session:
             return
         self._shared.actions.unmonitor(stream.monitor)
         self._shared.monitors -= 1
-        stream.task.cancel()
-        await asyncio.gather(stream.task, return_exceptions=True)
+        await self._tasks.close()
 
     # --- bytes ------------------------------------------------------------------------------------------------
 
