@@ -106,13 +106,14 @@ class Txn:
         compat: a `cas` of a node or check that fails for another cause than its index. Consul overlooks that failure
         and commits the other operations, so the servers of a mixed cluster would differ.
         """
-        compares = False
-        for op in asked.ops:
+        compares = []
+        for place, op in enumerate(asked.ops):
             if op.kv is None:
-                compares |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
+                compares += [place for part in (op.node, op.check) if part is not None and part.verb == "cas"]
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
-        return compares and bool(self._tried(asked).errors)
+        errors = self._tried(asked).errors if compares else ()
+        return any(error.op_index in compares and not error.what.endswith("index is stale") for error in errors)
 
     async def _without_entry(self, request: TxnRequest, who: ResolvedToken) -> TxnResponse:
         """A transaction that only reads, from the current state: reading gives no right to an entry in the log."""

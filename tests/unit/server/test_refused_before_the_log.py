@@ -62,14 +62,15 @@ def check_op(verb, node, check_id):
         (check_op("delete", "n", ""), "check lookup failed: index error: object is missing a value for this index"),
         (check_op("delete", "", "c"), "check lookup failed: index error: object is missing a value for this index"),
         (check_op("cas", "absent", "c"), "Missing node registration"),
-        (
-            TxnOp(node=TxnNodeOp(verb="cas", node=Node(node="n", address="10.0.0.2"))),
-            'failed to set node "n", index is stale',
-        ),
     ],
 )
 async def test_a_transaction_that_consul_might_judge_differently_makes_no_entry(op, refusal):
     assert await applied(op) == ((TxnError(op_index=0, what=refusal),), 0)
+
+
+async def test_a_stale_index_is_left_to_the_log_as_in_consul():
+    op = TxnOp(node=TxnNodeOp(verb="cas", node=Node(node="n", address="10.0.0.2")))
+    assert await applied(op) == ((TxnError(op_index=0, what='failed to set node "n", index is stale'),), 1)
 
 
 async def test_a_stored_check_without_id_can_be_deleted():
