@@ -33,6 +33,8 @@ class RaftConfig:
     """Data bytes of one AppendEntries request (one entry may exceed it)."""
     group_after: int = 4
     """While so many entries are on their way to a quorum, new ones wait and then leave together."""
+    spare_pause_s: float = 0.025
+    """Under concurrent load, the longest pause between two requests to a voter that the quorum does not need."""
     inflight_requests_max: int = 128
     inflight_bytes_max: int = 16 << 20
     ready_committed_max: int = 1024

@@ -8,9 +8,11 @@ from their answers. The reference gets the same from a constant trickle of empty
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.raft import lease, messages
-from pyconsul_agent.raft.quorum import quorum_value, servers_of
+from pyconsul_agent.raft.quorum import quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, Peer, Sent, State
 from pyconsul_agent.raft.types import Role
@@ -111,13 +113,36 @@ def release(s: State) -> None:
 def flush(s: State, now: float) -> None:
     """Send every peer what is due."""
     wanted = s.verifies[-1][1] if s.verifies else -1
+    _choose_resting(s, now)
     for peer in list(s.peers.values()):
         if peer.leaving_index and (_knows_removal(peer) or now >= peer.leaving_until):
             _forget(s, peer)
             continue
         if not peer.leaving_index:
-            _flush_heartbeat(s, peer, wanted, now)
-        _flush_entries(s, peer, now)
+            _flush_heartbeat(s, peer, -1 if peer.rests_until else wanted, now)
+        if not peer.rests_until:
+            _flush_entries(s, peer, now)
+
+
+def _choose_resting(s: State, now: float) -> None:
+    """Under concurrent load, voters that no quorum needs get entries and proofs in fewer, larger requests.
+
+    Those that are furthest make the quorum. If one of them slows down, another overtakes it after one pause.
+    """
+    config = s.config
+    if s.log.last - s.commit_index >= config.group_after or len(s.verifies) > 1:
+        s.busy_at = now
+    for peer in s.peers.values():
+        peer.rests_until = 0.0
+    if now >= s.busy_at + config.spare_pause_s or s.transfer is not None:
+        return
+    voting = s.voting()
+    others = [s.peers[server.id] for server in voting if server.id != s.me.id]
+    others.sort(key=attrgetter("match", "acknowledged"))
+    for peer in others[: len(voting) - quorum_size(len(voting))]:
+        until = peer.served_at + config.spare_pause_s
+        if peer.pipelining and now < until and s.released - peer.next + 1 < config.append_entries_max:
+            peer.rests_until = until
 
 
 def _knows_removal(peer: Peer) -> bool:
@@ -134,6 +159,8 @@ def _flush_heartbeat(s: State, peer: Peer, wanted: int, now: float) -> None:
         return
     sequence = s.request(peer.server, messages.heartbeat(s), heartbeat=True)
     peer.heartbeats[sequence] = now
+    if proof:
+        peer.served_at = now
     peer.heartbeat_at = now + s.random_timeout(min(HEARTBEAT_S, s.config.heartbeat_timeout_s / 10))
 
 
@@ -175,6 +202,7 @@ def _send_entries(s: State, peer: Peer, now: float) -> bool:
     sent = Sent(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))
     peer.appends[sequence] = sent
     peer.appends_bytes += sent.size
+    peer.served_at = now
     peer.commit_sent, peer.commit_at = max(peer.commit_sent, min(sent.commit, sent.last)), None
     if peer.pipelining:
         peer.next = sent.last + 1
@@ -352,7 +380,9 @@ def deadline(s: State) -> float:
             due = min(due, peer.heartbeat_at)
         if peer.snapshot_sequence:
             continue
-        if not peer.pipelining and not peer.appends and peer.retry_at > 0 and peer.next <= s.released:
+        if peer.rests_until:
+            due = min(due, peer.rests_until)
+        elif not peer.pipelining and not peer.appends and peer.retry_at > 0 and peer.next <= s.released:
             due = min(due, peer.retry_at)
         elif peer.commit_at is not None:
             due = min(due, peer.commit_at if peer.pipelining else max(peer.commit_at, peer.retry_at))

@@ -70,6 +70,10 @@ class Peer:
     """Send time of the newest request it accepted as our follower."""
     acknowledged: int = 0
     """Sequence of that request."""
+    served_at: float = float("-inf")
+    """When it was last sent entries or asked for a proof."""
+    rests_until: float = 0.0
+    """Until when it gets nothing but regular heartbeats; 0 if it is served at once."""
     leaving_index: int = 0
     """Index of its removal: replicate up to there, once, then forget it. 0: a member."""
     leaving_until: float = 0.0
@@ -170,6 +174,8 @@ class State:
     from_transfer: bool = False
     # leader
     term_start: int = 0
+    busy_at: float = float("-inf")
+    """When several entries or proofs last waited for a quorum together."""
     released: int = 0
     """Highest index that may go to peers. Entries behind it wait to form the next group."""
     peers: dict[str, Peer] = field(default_factory=dict)

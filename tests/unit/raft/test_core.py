@@ -411,6 +411,103 @@ def test_a_group_that_fills_a_request_leaves_without_a_commit():
     assert propose_one_by_one(one, 4 + 64 + 1) == ([1, 1, 1, 1, 64], [1, 1, 1, 1, 64])
 
 
+def accept(one, *ids):
+    """These followers accept what they were sent, the others lose it; how many entries each was sent."""
+    sent, one.sent, counts = one.sent, [], {}
+    for effect in sent:
+        if isinstance(effect.message, AppendEntriesRequest):
+            counts[effect.to.id] = counts.get(effect.to.id, 0) + len(effect.message.entries or ())
+            if effect.to.id in ids:
+                reply = AppendEntriesResponse(term=one.raft.term, success=True)
+                one.raft.received_reply(effect.sequence, reply, one.now)
+    one.pump()
+    return counts
+
+
+def followed():
+    """A leader whose followers have everything, and were last sent something a pause ago."""
+    one = One().lead()
+    while one.sent:
+        accept(one, "n2", "n3")
+    one.now += CONFIG.spare_pause_s
+    return one
+
+
+def write(one, count):
+    one.now += 0.001
+    for _ in range(count):
+        one.raft.propose(0, b"x", one.now)
+    one.pump()
+
+
+def test_under_load_the_voter_that_no_quorum_needs_gets_its_entries_together_after_a_pause():
+    one = followed()
+    write(one, 5)
+    began = one.now
+    assert accept(one, "n2", "n3") == {"n2": 5, "n3": 5}
+    for _ in range(3):
+        write(one, 5)
+        assert accept(one, "n2", "n3") == {"n3": 5}
+    assert one.raft.commit_index == one.raft.last_index
+    assert one.raft.deadline == began + CONFIG.spare_pause_s
+    one.now = one.raft.deadline
+    one.pump()
+    assert accept(one, "n2", "n3") == {"n2": 15}
+
+
+def test_a_lone_writer_s_entries_go_to_every_follower_at_once():
+    one = followed()
+    for _ in range(5):
+        write(one, 1)
+        assert accept(one, "n2", "n3") == {"n2": 1, "n3": 1}
+
+
+def test_a_follower_that_falls_silent_under_load_delays_commits_by_one_pause():
+    one = followed()
+    write(one, 5)
+    accept(one, "n2", "n3")
+    write(one, 5)
+    assert accept(one, "n2") == {"n3": 5}
+    one.now = one.raft.deadline
+    one.pump()
+    accept(one, "n2")
+    for _ in range(3):
+        assert one.raft.commit_index == one.raft.last_index
+        write(one, 5)
+        assert accept(one, "n2")["n2"] == 5
+
+
+def test_entries_that_fill_a_request_end_the_pause():
+    one = followed()
+    write(one, 5)
+    accept(one, "n2", "n3")
+    write(one, CONFIG.append_entries_max)
+    assert accept(one, "n2", "n3") == {"n2": 64, "n3": 64}
+
+
+def test_concurrent_reads_are_proven_by_a_quorum_and_by_the_others_if_it_is_silent():
+    one = followed()
+
+    def read():
+        one.now += 0.001
+        tickets = {one.raft.verify(one.now), one.raft.verify(one.now)}
+        one.pump()
+        return tickets
+
+    read()
+    assert accept(one, "n2", "n3").keys() == {"n2", "n3"}
+    tickets = read()
+    assert accept(one, "n2", "n3").keys() == {"n3"}
+    assert tickets <= one.answers.keys()
+    tickets = read()
+    accept(one, "n2")
+    assert not tickets & one.answers.keys()
+    one.now = one.raft.deadline
+    one.pump()
+    accept(one, "n2")
+    assert tickets <= one.answers.keys()
+
+
 def test_a_change_of_members_does_not_wait_for_a_commit_that_may_need_the_new_member():
     one = One().lead().follow_up()
     propose_one_by_one(one, 6)
