@@ -279,14 +279,16 @@ class LockDelays:
 
     def __init__(self) -> None:
         self._until: dict[bytes, float] = {}
+        self._sweep_at = _SWEEP_AT
 
     def __len__(self) -> int:
         return len(self._until)
 
     def note(self, key: bytes, until: float, now: float) -> None:
         """Refuse locks of `key` until then. Entries that ended are dropped on the way, so the table stays small."""
-        if len(self._until) >= _SWEEP_AT:
+        if len(self._until) >= self._sweep_at:
             self._until = {held: end for held, end in self._until.items() if end > now}
+            self._sweep_at = max(_SWEEP_AT, 2 * len(self._until))
         self._until[key] = until
 
     def remaining_s(self, key: bytes, now: float) -> float:

@@ -119,6 +119,18 @@ def test_a_critical_check_ends_the_session_releases_the_lock_and_delays_the_next
     assert bench.store.lock_delays.remaining_s(b"k", 160.0) == 0.0
 
 
+def test_many_lock_delays_are_swept_a_few_times_and_not_once_each():
+    delays, sweeps = Store().lock_delays, 0
+    for number in range(5000):
+        before = delays._until
+        delays.note(b"%d" % number, 15.0, 0.0)
+        sweeps += delays._until is not before
+    assert (len(delays), sweeps) == (5000, 3)
+    for number in range(5000):
+        delays.note(b"later%d" % number, 35.0, 20.0)
+    assert len(delays) == 5000
+
+
 def test_a_deleting_session_takes_its_keys_with_it():
     bench = held_lock("delete")
     bench.write(session.destroy, ID % 7)
