@@ -11,6 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.visible import sees_instance
@@ -25,6 +26,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.slices import Steps, mapped
 from pyconsul_agent.structs.subscribe import Topic
 from pyconsul_agent.wire.subscribe import encode_deregistered, encode_event, encode_events, encode_registered
 
@@ -62,7 +64,12 @@ class _Row:
     """An instance and its part of an event, encoded once for all readers."""
 
     instance: CheckServiceNode
-    part: bytes
+    _part: bytes = b""
+
+    def part(self) -> bytes:
+        if not self._part:
+            self._part = encode_registered(self.instance)
+        return self._part
 
 
 class Reader:
@@ -133,15 +140,15 @@ class Feed:
 
     # --- for readers ------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> tuple[int, list[bytes]]:
-        """The index and one encoded event per instance, by node and service ID."""
+    def snapshot(self) -> Steps[tuple[int, list[bytes]]]:
+        """The index and one encoded event per instance, by node and service ID, as they are at the first step."""
         if not self._rows:
             # The index of what is not there goes on with that of the catalog, which nobody watches for it.
             view = view_of(self._store, self.rights)
             index, _ = health.service_nodes(view, WatchSet(), self._name, connect=self._connect)
             self.index = max(1, index)
-        rows = sorted(item for on_node in self._rows.values() for item in on_node.items())
-        return self.index, [encode_event(self.index, row.part) for _, row in rows]
+        index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
+        return index, (yield from mapped(sorted(rows), lambda key: encode_event(index, rows[key].part())))
 
     def since(self, position: int) -> list[bytes]:
         """What was told from a position on. Raises Interrupted."""
@@ -178,15 +185,15 @@ class Feed:
             self.close()
             return
         try:
-            if (parts := self._look_at_changes()) is None:
-                parts = self._look()
+            if (differences := self._look_at_changes()) is None:
+                differences = self._look()
         except TooManyFeeds:
             self.close()
             return
-        if parts:
+        if parts := list(differences):
             self._tell(encode_events(self.index, parts))
 
-    def _look(self) -> list[bytes]:
+    def _look(self) -> Iterator[bytes]:
         """Bring the view up to date; the differences as parts of an event."""
         if self._token is not None:
             self._store.watchers.unregister(self._token)
@@ -199,7 +206,7 @@ class Feed:
         self._sole_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
         return self._replace(sorted(self._rows), found, index)
 
-    def _look_at_changes(self) -> list[bytes] | None:
+    def _look_at_changes(self) -> Iterator[bytes] | None:
         """As `_look`, but reads only the nodes that changed. None unless the same things remain to be watched.
 
         They do while all instances have one name and one of them stays: hence fewer changes than nodes.
@@ -216,22 +223,22 @@ class Feed:
         mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._connect else ()
         return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
 
-    def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> list[bytes]:
-        """Put `found` in the place of what the view has on `nodes`; the differences."""
+    def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
+        """Put `found` in the place of what the view has on `nodes`; the differences, encoded when they are taken."""
         if self.rights is not MANAGE:
             found = [instance for instance in found if self._shows(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
-        parts = []
+        new = []
         for instance in found:
             assert instance.node is not None and instance.service is not None
             key = service_key(instance.node.node, instance.service.id)
             row = old.pop(key, None)
             if row is None or row.instance != instance:
-                row = _Row(instance, encode_registered(instance))
-                parts.append(row.part)
+                row = _Row(instance)
+                new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
         self.index, self._looked_at = max(1, index), self._store.changed_nodes.position
-        return parts + [encode_deregistered(row.instance) for row in old.values()]
+        return chain(map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
 
     def _shows(self, instance: CheckServiceNode) -> bool:
         """Who asks for proxies of a service must be allowed to know that one too."""

@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import RightEnded, TokenResolver
+from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.kept.imported import has_service
@@ -103,7 +104,7 @@ class Subscriptions:
 
     async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
         if request.index == 0 or not reader.resume(request.index):
-            index, messages = feed.snapshot()
+            index, messages = await paced(feed.snapshot())
             if request.index:
                 messages.insert(0, encode_new_snapshot())
             await _send_all([*messages, encode_end_of_snapshot(index)], send)

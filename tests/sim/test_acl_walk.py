@@ -25,6 +25,7 @@ from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
 from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.structs.subscribe import Topic
 from pyconsul_agent.wire import msgpack, netrpc
 from testbed.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
@@ -146,7 +147,7 @@ class Walk:
     async def subscribe(self, topic):
         feeds = self.server._streaming.feeds
         with feeds.read(topic, "web", (await self.server.tokens.resolve("")).authorizer) as (feed, _):
-            assert feed.snapshot()[1] == []
+            assert whole(feed.snapshot())[1] == []
         feeds.close()
 
     def ordinary(self):

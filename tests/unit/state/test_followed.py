@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.server import feeds
 from pyconsul_agent.server.feeds import Feed, Reader
 from pyconsul_agent.state import catalog, health, registration
 from pyconsul_agent.state.changed_nodes import CHANGES_MAX, ChangedNodes
@@ -81,11 +82,31 @@ async def test_a_feed_tells_the_same_as_one_that_reads_all_instances_each_time(t
             feed.refresh()
             whole.refresh()
             assert reader.take() == whole_reader.take()
-            assert feed.snapshot() == whole.snapshot()
+            assert slices.whole(feed.snapshot()) == slices.whole(whole.snapshot())
     assert feed.end > STEPS / 4
     feed.close()
     whole.close()
     assert not store.watchers
+
+
+async def test_a_large_snapshot_is_encoded_in_slices_and_is_of_one_index(monkeypatch):
+    def register(index, port):
+        with store.begin(index) as txn:
+            for number in range(slices.LARGE + 1):
+                service = NodeService(id=f"w{number}", service="web", port=port)
+                registration.register(txn, RegisterRequest(node="n", address="10.0.0.1", service=service))
+
+    store, encoded = Store(), []
+    monkeypatch.setattr(feeds, "encode_registered", lambda row: encoded.append(row) or b"%d" % row.service.port)
+    register(1, 80)
+    feed = Feed(store, Topic.SERVICE_HEALTH, "web", MANAGE, lambda: 1 << 20)
+    steps = feed.snapshot()
+    next(steps), next(steps)
+    assert len(encoded) == slices.SLICE
+    register(2, 81)
+    feed.refresh()
+    assert slices.whole(steps) == (1, [b"\x08\x0180"] * (slices.LARGE + 1))
+    feed.close()
 
 
 def test_changed_nodes_are_unknown_beyond_what_is_kept():
