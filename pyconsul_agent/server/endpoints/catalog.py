@@ -19,6 +19,7 @@ from pyconsul_agent.server.seams import Proposer, Read
 from pyconsul_agent.state import catalog, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import ServiceRow, Store
+from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServiceList, NodeServices, ServiceNode
@@ -42,7 +43,7 @@ from pyconsul_agent.structs.requests import (
     RegisterRequest,
     ServiceSpecificRequest,
 )
-from pyconsul_agent.structs.service_rules import default_port, ports_problem
+from pyconsul_agent.structs.service_rules import META_RESERVED_PREFIX, default_port, meta_problem, ports_problem
 from pyconsul_agent.structs.slices import Steps, mapped, selected
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
@@ -75,6 +76,15 @@ def checked_service(service: NodeService) -> NodeService:
     if _is_any_address(service.address):
         raise RPCError("Invalid service address")
     return service if service.id else replace(service, id=service.service)
+
+
+def check_service_meta(node: str, service: NodeService, prefix: str = "") -> None:
+    """Raises RPCError for a reserved key, which our state machine takes and Consul's can neither apply nor restore."""
+    allowed = "consul-wan-federation" if service.kind == "mesh-gateway" else None
+    for key, value in (service.meta or {}).items():
+        if key.startswith(META_RESERVED_PREFIX) and key != allowed:
+            problem = meta_problem({key: value})
+            raise RPCError(f"{prefix}Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
 
 
 def _is_any_address(text: str) -> bool:
@@ -122,8 +132,13 @@ def checked_registration(request: RegisterRequest) -> RegisterRequest:
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
     service = None if request.service is None else checked_service(request.service)
+    if service is not None:
+        check_service_meta(request.node, service, "failed inserting service: ")
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
     done = tuple(checked_check(check if check.node else replace(check, node=request.node)) for check in checks)
+    for check in done:
+        if check.node != request.node and fold(check.node) == fold(request.node):  # later versions would apply it
+            raise RPCError(f'check node "{check.node}" does not match node "{request.node}"')
     return replace(request, service=service, check=None, checks=done or request.checks)
 
 

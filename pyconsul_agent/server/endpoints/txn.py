@@ -12,9 +12,9 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
 from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.catalog import check_id_of, check_node, checked_service
+from pyconsul_agent.server.endpoints.catalog import check_id_of, check_node, check_service_meta, checked_service
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
-from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.seams import Endpoint, Proposer
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Store, check_key
@@ -183,8 +183,13 @@ class Txn:
             raise RPCError("cannot write in a read-only transaction")  # it would answer as if it had
         if op.node is not None and op.node.verb != "get":
             check_node(op.node.node.node, op.node.node.id)
+        elif op.node is not None and not read and op.node.node.id and node_id_problem(op.node.node.id):
+            raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":
-            return replace(op, service=replace(op.service, service=checked_service(op.service.service)))
+            service = checked_service(op.service.service)
+            if op.service.verb not in DELETES:
+                check_service_meta(op.service.node, service)
+            return replace(op, service=replace(op.service, service=service))
         elif op.check is not None and op.check.verb != "get":
             # compat: only the ID is filled in here, not the type
             check = op.check.check

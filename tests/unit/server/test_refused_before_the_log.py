@@ -11,11 +11,11 @@ from pyconsul_agent.server.endpoints.catalog import checked_registration
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import registration
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.catalog import Node
+from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import RegisterRequest, TxnRequest
-from pyconsul_agent.structs.txn import TxnCheckOp, TxnError, TxnNodeOp, TxnOp
+from pyconsul_agent.structs.txn import TxnCheckOp, TxnError, TxnNodeOp, TxnOp, TxnServiceOp
 
 NAMELESS = HealthCheck(node="n", status="passing")
 REFUSAL = "Must provide check ID or name"
@@ -25,6 +25,31 @@ REFUSAL = "Must provide check ID or name"
 def test_a_registration_with_a_nameless_check_is_refused(checks):
     with pytest.raises(RPCError, match=REFUSAL):
         checked_registration(RegisterRequest(node="n", address="10.0.0.1", **checks))
+
+
+RESERVED = NodeService(service="s", meta={"consul-x": "1"})
+META_REFUSAL = (
+    "Invalid Service Meta for node n and serviceID s: Couldn't load metadata pair ('consul-x', '1'): "
+    "Key prefix 'consul-' is reserved for internal use"
+)
+
+
+@pytest.mark.parametrize(
+    ("parts", "refusal"),
+    [
+        ({"service": RESERVED}, f"failed inserting service: {META_REFUSAL}"),
+        ({"check": HealthCheck(node="N", name="c")}, 'check node "N" does not match node "n"'),
+    ],
+)
+def test_a_registration_that_consul_would_judge_differently_is_refused(parts, refusal):
+    with pytest.raises(RPCError) as raised:
+        checked_registration(RegisterRequest(node="n", address="10.0.0.1", **parts))
+    assert str(raised.value) == refusal
+
+
+def test_a_mesh_gateway_may_have_the_key_of_wan_federation():
+    gateway = NodeService(kind="mesh-gateway", id="g", service="g", port=1, meta={"consul-wan-federation": "1"})
+    assert checked_registration(RegisterRequest(node="n", address="10.0.0.1", service=gateway)).service == gateway
 
 
 def register(store, node, *checks):
@@ -61,6 +86,8 @@ def check_op(verb, node, check_id):
         (check_op("cas", "n", ""), REFUSAL),
         (check_op("delete", "n", ""), "check lookup failed: index error: object is missing a value for this index"),
         (check_op("delete", "", "c"), "check lookup failed: index error: object is missing a value for this index"),
+        (TxnOp(service=TxnServiceOp(verb="set", node="n", service=RESERVED)), META_REFUSAL),
+        (TxnOp(node=TxnNodeOp(verb="get", node=Node(node="n", id="53735e7f"))), 'node "n" doesn\'t exist'),
         (check_op("cas", "absent", "c"), "Missing node registration"),
     ],
 )
