@@ -267,8 +267,7 @@ SHOWN = ("CheckID", "Name", "Status", "Notes", "ServiceID", "ServiceName", "Serv
 def registered(files, monkeypatch):
     """What `services register` sends for the file."""
     sent = []
-    answer = SimpleNamespace(expect_ok=lambda: None)
-    api = SimpleNamespace(put=lambda path, query, body: sent.append(body) or answer)
+    api = SimpleNamespace(perform=lambda failed, method, path, query=None, body=None: sent.append(body))
     monkeypatch.setattr(http_api, "api_of", lambda *_: api)
     errors = io.StringIO()
     code = main(
