@@ -18,6 +18,8 @@ from pyconsul_agent.structs.system import TombstoneRequest
 
 TTL_S = 15 * 60.0
 GRANULARITY_S = 30.0
+PER_COMMAND = 4096
+"""Tombstones that one command reaps, about: 100,000 would hold every server for half a second."""
 TOMBSTONES = "tombstones"
 
 
@@ -94,8 +96,10 @@ class TombstoneReaper:
 
     async def _reap(self, index: int) -> None:
         began = self._now()
+        due = sorted(stone.index for stone in self._store.tables.tombstones.rows.values() if stone.index < index)
         try:
-            await propose(self._proposer, CommandType.TOMBSTONE, TombstoneRequest(op="reap", reap_index=index))
+            for part in dict.fromkeys([*due[PER_COMMAND::PER_COMMAND], index]):
+                await propose(self._proposer, CommandType.TOMBSTONE, TombstoneRequest(op="reap", reap_index=part))
         except RPCError as error:
             self._log.error("failed to reap tombstones up to index", index=index, error=str(error))
         self._measure("leader.reapTombstones", self._now() - began)

@@ -225,20 +225,23 @@ async def cancelled(task):
     await asyncio.gather(task, return_exceptions=True)
 
 
-def test_the_reaper_removes_tombstones_once_and_then_rests():
+@pytest.mark.parametrize(("count", "commands"), [(1, 1), (10, 3)])
+def test_the_reaper_removes_tombstones_in_bounded_commands_and_then_rests(count, commands, monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.server.leader.tombstones.PER_COMMAND", 4)
+
     async def scenario():
         loop, store = asyncio.get_running_loop(), Store()
         proposer = Proposer(store)
         task = asyncio.create_task(TombstoneReaper(store, proposer, loop.time, Log()).run())
-        with store.begin(1) as txn:
-            kv.put(txn, DirEntry(key=b"k"))
-        with store.begin(2) as txn:
-            kv.delete(txn, b"k")
+        for number in range(count):
+            with store.begin(1 + number) as txn:
+                kv.put(txn, DirEntry(key=b"%d" % number))
+                kv.delete(txn, b"%d" % number)
         await asyncio.sleep(5000.0)
         await cancelled(task)
         return len(store.tables.tombstones), proposer.kinds, len(store.watchers)
 
-    assert run(scenario()) == (0, [5], 0)
+    assert run(scenario()) == (0, [5] * commands, 0)
 
 
 def test_an_expired_session_is_destroyed_through_the_log():
