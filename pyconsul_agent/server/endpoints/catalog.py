@@ -18,7 +18,7 @@ from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered,
 from pyconsul_agent.server.seams import Proposer, Read
 from pyconsul_agent.state import catalog, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
-from pyconsul_agent.state.store import ServiceRow, Store
+from pyconsul_agent.state.store import ServiceRow, Store, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
@@ -78,11 +78,17 @@ def checked_service(service: NodeService) -> NodeService:
     return service if service.id else replace(service, id=service.service)
 
 
-def check_service_meta(node: str, service: NodeService, prefix: str = "") -> None:
-    """Raises RPCError for a reserved key, which our state machine takes and Consul's can neither apply nor restore."""
+def check_service_meta(store: Store, node: str, service: NodeService, prefix: str = "") -> None:
+    """Raises RPCError for a reserved key, which our state machine takes and Consul's can neither apply nor restore.
+
+    An instance keeps a key that an earlier release has stored: an agent sends the service with every change of a check.
+    """
     allowed = "consul-wan-federation" if service.kind == "mesh-gateway" else None
     for key, value in (service.meta or {}).items():
         if key.startswith(META_RESERVED_PREFIX) and key != allowed:
+            stored = store.tables.services.get(service_key(node, service.id))
+            if stored is not None and key in (stored.service.meta or {}):
+                continue
             problem = meta_problem({key: value})
             raise RPCError(f"{prefix}Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
 
@@ -132,8 +138,6 @@ def checked_registration(request: RegisterRequest) -> RegisterRequest:
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
     service = None if request.service is None else checked_service(request.service)
-    if service is not None:
-        check_service_meta(request.node, service, "failed inserting service: ")
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
     done = tuple(checked_check(check if check.node else replace(check, node=request.node)) for check in checks)
     for check in done:
@@ -166,6 +170,8 @@ class Catalog(StoreFamily):
         request = checked_registration(as_presented(request, self._gate))
         if who is not UNRESTRICTED or self._gate.presented.later_errors:
             request = judge_registration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
+        if request.service is not None:
+            check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
         await propose(self._proposer, CommandType.REGISTER, request)
         return Empty()
 

@@ -188,7 +188,7 @@ class Txn:
         elif op.service is not None and op.service.verb != "get":
             service = checked_service(op.service.service)
             if op.service.verb not in DELETES:
-                check_service_meta(op.service.node, service)
+                check_service_meta(self._store, op.service.node, service)
             return replace(op, service=replace(op.service, service=service))
         elif op.check is not None and op.check.verb != "get":
             # compat: only the ID is filled in here, not the type

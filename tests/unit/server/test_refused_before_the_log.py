@@ -1,5 +1,6 @@
 """Commands that a server of Consul would apply differently, or could not restore, never reach the log."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.endpoints.catalog import checked_registration
+from pyconsul_agent.server.endpoints.catalog import Catalog, checked_registration
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import registration
 from pyconsul_agent.state.store import Store
@@ -34,22 +35,45 @@ META_REFUSAL = (
 )
 
 
+def test_a_check_that_spells_its_node_differently_is_refused():
+    with pytest.raises(RPCError, match='check node "N" does not match node "n"'):
+        checked_registration(RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c")))
+
+
+async def registered(service, *stored):
+    """The refusal of a registration, and how many entries it made, where node n has the services `stored`."""
+    store, entries = Store(), []
+    register(store, "n")
+    with store.begin(2) as txn:
+        for each in stored:
+            registration.put_service(txn, "n", each)
+
+    async def apply(kind, body):
+        entries.append(body)
+
+    endpoint = Catalog(store, SimpleNamespace(apply=apply), None, near=None, datacenters=list)
+    try:
+        await endpoint.register(RegisterRequest(node="n", address="10.0.0.1", service=service), who=UNRESTRICTED)
+    except RPCError as error:
+        return str(error), len(entries)
+    return "", len(entries)
+
+
 @pytest.mark.parametrize(
-    ("parts", "refusal"),
-    [
-        ({"service": RESERVED}, f"failed inserting service: {META_REFUSAL}"),
-        ({"check": HealthCheck(node="N", name="c")}, 'check node "N" does not match node "n"'),
-    ],
+    "stored",
+    [(), (NodeService(id="s", service="s", meta={"consul-y": "1"}),), (replace(RESERVED, id="other"),)],
 )
-def test_a_registration_that_consul_would_judge_differently_is_refused(parts, refusal):
-    with pytest.raises(RPCError) as raised:
-        checked_registration(RegisterRequest(node="n", address="10.0.0.1", **parts))
-    assert str(raised.value) == refusal
+async def test_a_new_reserved_key_is_refused(stored):
+    assert await registered(RESERVED, *stored) == (f"failed inserting service: {META_REFUSAL}", 0)
 
 
-def test_a_mesh_gateway_may_have_the_key_of_wan_federation():
+async def test_an_instance_stored_with_a_reserved_key_can_be_updated():
+    assert await registered(replace(RESERVED, port=2), replace(RESERVED, id="s")) == ("", 1)
+
+
+async def test_a_mesh_gateway_may_have_the_key_of_wan_federation():
     gateway = NodeService(kind="mesh-gateway", id="g", service="g", port=1, meta={"consul-wan-federation": "1"})
-    assert checked_registration(RegisterRequest(node="n", address="10.0.0.1", service=gateway)).service == gateway
+    assert await registered(gateway) == ("", 1)
 
 
 def register(store, node, *checks):
