@@ -29,6 +29,7 @@ WORDS: Mapping[About, str] = {
     "socket": "service {name} {text}",
     "ports": 'service "{name}": {text}',
     "proxy": 'service "{name}": {text}',
+    "sidecar": "invalid meta for the sidecar of service {name}: {text}",
     "tagged address": 'Failed to register service "{name}": {text}',
     "check": 'Failed to validate checks for service "{name}": {text}',
 }

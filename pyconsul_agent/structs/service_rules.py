@@ -34,7 +34,9 @@ ANY_PORT = (1, 1)
 _META_KEY = patterns.pattern(r"[a-zA-Z0-9_-]+")
 _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
-About = Literal["name", "address", "meta", "weights", "status", "socket", "ports", "proxy", "tagged address", "check"]
+About = Literal[
+    "name", "address", "meta", "weights", "status", "socket", "ports", "proxy", "sidecar", "tagged address", "check"
+]
 
 
 @record
@@ -78,6 +80,8 @@ def _proxy_faults(service: NodeService) -> Iterator[Fault]:
     asked = service.connect.sidecar_service
     if asked is None:
         return
+    if problem := meta_problem(asked.meta):
+        yield Fault("sidecar", problem)
     try:
         sidecar = sidecar_of(service, asked, "", taken=(), ports=ANY_PORT)
     except ValueError as error:

@@ -63,6 +63,7 @@ FAULTS: Mapping[About, tuple[int, str]] = {
     "status": (400, "{text}"),
     "ports": (400, "Invalid Ports: {text}"),
     "proxy": (400, "{text}"),
+    "sidecar": (400, "Invalid SidecarService: {text}"),
     "tagged address": (500, "{text}"),
     "check": (400, "Invalid check: {text}"),
 }

@@ -189,6 +189,10 @@ def test_single_blocks_may_not_come_twice(key):
     [
         ({"port": 1}, 'services[0]: Failed to register service "": Service name missing (x.json:1)'),
         ({"name": "a", "weights": {"passing": 0}}, "Invalid weight definition for service a: Passing must be gr"),
+        (
+            {"name": "a", "port": 1, "connect": {"sidecar_service": {"meta": {"consul-x": "1"}}}},
+            "invalid meta for the sidecar of service a: Couldn't load metadata pair ('consul-x',",
+        ),
         ({"name": "a", "meta": {"a b": "1"}}, "invalid meta for service a: Couldn't load metadata pair ('a b',"),
         ({"name": "a", "check": {}}, 'Failed to validate checks for service "a": TTL must be > 0 for TTL checks'),
         ({"name": "a", "port": 1, "socket_path": "/s"}, "service a cannot have both socket path /s and address/port"),

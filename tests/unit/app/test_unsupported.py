@@ -115,6 +115,16 @@ def test_a_sidecar_is_registered_beside_its_service_and_goes_with_it():
     run(scenario)
 
 
+def test_a_sidecar_with_metadata_that_the_catalog_refuses_is_not_registered():
+    async def scenario(agent, put):
+        body = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Meta": {"consul-x": "1"}}}}
+        reason = "Couldn't load metadata pair ('consul-x', '1'): Key prefix 'consul-' is reserved for internal use"
+        assert await put("/v1/agent/service/register", body) == (400, f"Invalid SidecarService: {reason}")
+        assert not agent.state.live_services()
+
+    run(scenario)
+
+
 def test_without_a_free_port_for_its_sidecar_a_service_is_not_registered():
     async def scenario(agent, put):
         body = {"Name": "web", "Port": 21000, "Connect": {"SidecarService": {}}}
