@@ -77,7 +77,7 @@ def test_paths_reach_members_with_dots_and_elements_of_arrays():
         ('{"é": 1}'.encode("utf-8-sig"), b""),
         ('{"é": 1}'.encode("utf-16"), b""),
         ('{"é": 1}'.encode("latin-1"), b"Content-Type: text/plain; charset=ISO-8859-1\r\n"),
-        (gzip.compress('{"é": 1}'.encode()), b"Content-Encoding: gzip\r\n"),
+        (gzip.compress('{"é": 1}'.encode(), mtime=0), b"Content-Encoding: gzip\r\n"),
     ],
 )
 def test_a_body_is_read_in_its_encoding(body, head):
