@@ -90,11 +90,22 @@ def without(value: Any, names: tuple[str, ...]) -> Any:
 
 
 def lasting(question: str, answer: Any, age_s: float) -> Any:
-    """An answer without what a restart or time may change: outputs of checks, last changes, retired roots."""
+    """An answer without what a restart or time may change: outputs, last changes, retired roots, a journal's end."""
     path = question[question.index("/") :]
     if path == ROOTS and age_s > RETIRED_ROOTS_S and "Roots" in answer:
         answer = answer | {"Roots": [root for root in answer["Roots"] if root["Active"]]}
+    if path.startswith("/v1/changes"):
+        return answer.get("Changes", answer)
     return answer if path.startswith(NEVER_REWRITTEN) else without(answer, ("Output", "ModifyIndex", "LastContact"))
+
+
+def holds(now: Any, then: Any) -> bool:
+    """Whether all that was answered then is answered now. An object may have new members."""
+    if isinstance(then, dict):
+        return isinstance(now, dict) and all(name in now and holds(now[name], value) for name, value in then.items())
+    if isinstance(then, list):
+        return isinstance(now, list) and len(now) == len(then) and all(map(holds, now, then))
+    return bool(now == then)
 
 
 def unpack(archive: Path, folder: Path) -> float:
@@ -131,11 +142,11 @@ def signs(roots: dict[str, Any], token: str, folder: Path) -> bool:
     return False
 
 
-def came_up(agent: subprocess.Popen[bytes], holds: Callable[[], bool]) -> bool:
+def came_up(agent: subprocess.Popen[bytes], is_ready: Callable[[], bool]) -> bool:
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline and agent.poll() is None:
         try:
-            if holds():
+            if is_ready():
                 return True
         except (OSError, ValueError):
             pass
@@ -150,7 +161,7 @@ def compared(archive: Path, folder: Path, age_s: float) -> list[str]:
         return [
             f"{question[question.index('/') :]} differs"
             for question, answer in expected.items()
-            if lasting(question, ask(question, token), age_s) != lasting(question, answer, age_s)
+            if not holds(lasting(question, ask(question, token), age_s), lasting(question, answer, age_s))
         ]
 
     deadline = time.monotonic() + SYNC_S

@@ -37,7 +37,7 @@ def parameters(thing: object) -> Parameters:
 
 async def offered() -> dict[str, Parameters]:
     exported = {name: getattr(pyconsul_agent, name) for name in pyconsul_agent.__all__ if name[0] != "_"}
-    exported |= {f"sync.{name}": getattr(sync, name) for name in ("Agent", "Cluster")}
+    exported |= {f"sync.{name}": getattr(sync, name) for name in sync.__all__}
     async with pyconsul_agent.Agent() as agent, pyconsul_agent.Consul(agent.url) as client:
         handed = {
             "Agent().kv": agent.kv,
@@ -45,8 +45,10 @@ async def offered() -> dict[str, Parameters]:
             "Consul().kv": client.kv,
             "Consul().send()": await client.send("GET", "/v1/status/leader"),
             "Consul().lock()": client.lock("a"),
+            "sync.Consul().kv": sync.Consul(agent.url).kv,
         }
-    found = {name: parameters(exported[name]) for name in ("Agent", "Cluster", "Consul", "WebService")}
+    constructed = ("Agent", "Cluster", "Consul", "WebService", "sync.Agent", "sync.Consul")
+    found = {name: parameters(exported[name]) for name in constructed}
     for name, kind in (exported | {name: type(thing) for name, thing in handed.items()}).items():
         found.setdefault(name, None)
         members = {*dir(kind), *getattr(kind, "__dataclass_fields__", ())} - set(dir(Exception))
