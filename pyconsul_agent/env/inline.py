@@ -1,19 +1,16 @@
-"""The runner of requests: coroutines that start inline and are resumed by the callback that brings their reply.
+"""Jobs: tasks for requests, which start in the callback that has read one and resume in the one that brings its reply.
 
-A handler of HTTP, DNS or RPC is ordinary `async` code. `start` runs it in the callback that has read the request.
-While it awaits nothing but a `Pending`, it has no task, future or timer. When it awaits anything else, or is
-cancelled, it moves into a task and stays there.
-
-A job never runs inside another's task, so `asyncio.current_task()` is its own or None. Code that needs a task (a
-timeout, a `TaskGroup`) awaits `own_task()` first.
+asyncio's own task takes a turn of the loop for each of these. A `Job` is a third-party task in the sense of "Extending
+asyncio" in Python's documentation: `current_task()` returns it, `all_tasks()` lists it, it has a context of its own,
+and timeouts, `wait_for` and task groups cancel it as they do any task. It is never given to `create_task`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import types
-from asyncio import current_task
+from asyncio import CancelledError, _enter_task, _leave_task, _register_task, current_task
 from collections.abc import Coroutine, Generator
+from contextvars import Context, copy_context
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -21,130 +18,153 @@ Work = Coroutine[Any, Any, None]
 
 
 class Pending(Generic[T]):
-    """A result that a callback gives to one coroutine, in a job or in a task."""
+    """A result that a callback gives to one waiter, a job or a task. A second waiter gets RuntimeError."""
 
     __slots__ = ("_is_set", "_loop", "_result", "_waiter")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._is_set = False
-        self._waiter: Job | asyncio.Future[None] | None = None
+        self._waiter: asyncio.Future[None] | None = None
 
     def set(self, result: T) -> None:
-        """Only the first result counts. A waiting job runs before this returns, unless a task is running."""
+        """Only the first result counts. A waiting job runs before this returns, unless an asyncio task is running."""
         if self._is_set:
             return
         self._is_set, self._result = True, result
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
         if type(waiter) is Job:
-            waiter.resume()
-        elif isinstance(waiter, asyncio.Future) and not waiter.done():
+            if waiter.awaited is self:  # else its cancellation is on its way
+                waiter.resume()
+        elif waiter is not None and not waiter.done():
             waiter.set_result(None)
 
     def __await__(self) -> Generator[Any, None, T]:
         if not self._is_set:
-            if current_task(self._loop) is None:
-                yield self
-            else:
-                self._waiter = future = self._loop.create_future()
-                yield from future
+            if self._waiter is not None:
+                raise RuntimeError("another coroutine already waits for this result")
+            task: Any = current_task(self._loop)
+            try:
+                if type(task) is Job:
+                    self._waiter = task
+                    yield self
+                else:
+                    self._waiter = self._loop.create_future()
+                    yield from self._waiter
+            finally:
+                self._waiter = None
         return self._result
 
 
-class Job(Coroutine[Any, Any, None]):
-    """A coroutine that waits. Once it has a task, the job is that task's coroutine."""
+class Job(asyncio.Future[None]):
+    """The task of one request. Its error goes to the loop's exception handler, whenever it is raised."""
 
-    __slots__ = ("_awaited", "_loop", "_task", "_work")
+    __slots__ = ("_cancellations", "_context", "_must_cancel", "_work", "awaited")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, work: Work) -> None:
-        self._loop = loop
-        self._work = work
-        self._task: asyncio.Task[None] | None = None
-        self._awaited: Any = None
-        """The future that it waits for, until its task has taken that over."""
-
-    @property
-    def waits_inline(self) -> bool:
-        """Whether it has neither ended nor a task."""
-        return self._task is None and getattr(self._work, "cr_frame", None) is not None
-
-    def cancel(self) -> asyncio.Task[None]:
-        """Raise CancelledError in it, in a later callback; the task in which that happens."""
-        task = self._task = self._task or self._loop.create_task(self)
-        task.cancel()
-        return task
+    _work: Work
+    _context: Context
+    _cancellations: int
+    _must_cancel: bool
+    """Whether its next step raises CancelledError, since there was no future to cancel."""
+    awaited: Pending[Any] | asyncio.Future[Any] | None
+    """None while it runs, or its next step is scheduled."""
 
     def resume(self) -> None:
-        """Run it until it waits again."""
-        if self._task is not None:
-            return
-        if current_task(self._loop) is not None:
-            self._loop.call_soon(self.resume)
-            return
+        """Run it until it waits again: now, or in the next turn if an asyncio task is running."""
+        self.awaited, loop = None, self._loop
+        running: Any = current_task(loop)
+        if running is None:
+            self._context.run(self._step)
+        elif type(running) is Job:
+            _leave_task(loop, running)  # type: ignore[arg-type]
+            try:
+                self._context.run(self._step)
+            finally:
+                _enter_task(loop, running)  # type: ignore[arg-type]
+        else:
+            loop.call_soon(self._step, context=self._context)
+
+    def _step(self, _: object = None) -> None:
+        task: Any = self
+        self.awaited, loop = None, self._loop
+        _enter_task(loop, task)
         try:
-            awaited = self._work.send(None)
-        except (StopIteration, asyncio.CancelledError):
+            if self._must_cancel:
+                self._must_cancel = False
+                awaited = self._work.throw(CancelledError())
+            else:
+                awaited = self._work.send(None)
+        except StopIteration:
+            self.set_result(None)
+        except CancelledError:
+            super().cancel()
+        except Exception as error:  # the edge of a task: it must not reach the callback that has brought the reply
+            self.set_exception(error)
+            loop.call_exception_handler({"message": "Request failed", "exception": self.exception()})
+        else:
+            if type(awaited) is Pending and not self._must_cancel:
+                self.awaited = awaited
+            else:
+                self._wait_for(awaited)
+        finally:
+            _leave_task(loop, task)
+
+    def _wait_for(self, awaited: Any) -> None:
+        if not asyncio.isfuture(awaited):  # `sleep(0)`, or a `Pending` that its cancellation overtakes
+            self._loop.call_soon(self._step, context=self._context)
             return
-        except Exception as error:  # as that of a task: it must not reach the callback that has brought the reply
-            self._loop.call_exception_handler({"message": "Request failed", "exception": error})
-            return
-        self.wait_for(awaited)
+        awaited._asyncio_future_blocking = False  # the handshake of futures and tasks: others may await it now
+        awaited.add_done_callback(self._step, context=self._context)
+        self.awaited = awaited
+        if self._must_cancel and awaited.cancel():
+            self._must_cancel = False
 
-    def wait_for(self, awaited: Any) -> None:
-        """It has yielded this."""
-        if type(awaited) is Pending:
-            awaited._waiter = self
-            return
-        if awaited is not None:
-            awaited._asyncio_future_blocking = False  # the handshake of futures and tasks: others may await it now
-        self._awaited = awaited
-        self._task = self._task or self._loop.create_task(self)
+    # --- as `asyncio.Task` ----------------------------------------------------------------------------------------
 
-    # --- as the coroutine of its task -----------------------------------------------------------------------------
+    def cancel(self, msg: Any = None) -> bool:
+        """Raise CancelledError in it, in a later callback. False if it has ended."""
+        if self.done():
+            return False
+        self._cancellations += 1
+        awaited = self.awaited
+        if isinstance(awaited, Pending):
+            self.awaited = None
+            self._loop.call_soon(self._step, context=self._context)
+        elif awaited is not None and awaited.cancel(msg):
+            return True
+        self._must_cancel = True
+        return True
 
-    def send(self, value: None) -> Any:
-        awaited, self._awaited = self._awaited, None
-        if awaited is None or awaited.done():
-            return self._work.send(None)
-        awaited._asyncio_future_blocking = True
-        return awaited
+    def cancelling(self) -> int:
+        """The calls of `cancel`, less those of `uncancel`."""
+        return self._cancellations
 
-    def throw(self, error: Any, *_: Any) -> Any:
-        awaited, self._awaited = self._awaited, None
-        if awaited is not None:
-            awaited.cancel()
-        if getattr(self._work, "cr_frame", None) is None:  # it has ended since it was cancelled
-            raise error
-        return self._work.throw(error)
+    def uncancel(self) -> int:
+        """Take one call of `cancel` off the count."""
+        self._cancellations = max(0, self._cancellations - 1)
+        return self._cancellations
 
-    def close(self) -> None:
-        self._work.close()
+    def get_coro(self) -> Work:
+        """Its coroutine."""
+        return self._work
 
-    def __await__(self) -> Generator[Any, None, None]:
-        raise TypeError("a job is not awaited")
+    def get_context(self) -> Context:
+        """Its context variables."""
+        return self._context
 
-    def __getattr__(self, name: str) -> Any:
-        """For the stacks of tasks."""
-        return getattr(self._work, name)
+    def get_name(self) -> str:
+        """For lists of tasks."""
+        return "request"
 
 
 def start(loop: asyncio.AbstractEventLoop, work: Work) -> Job | None:
-    """Run `work` until it waits; None if it has ended by then. Inside a task it gets one of its own at once."""
-    awaited = None
-    if current_task(loop) is None:
-        try:
-            awaited = work.send(None)
-        except (StopIteration, asyncio.CancelledError):
-            return None
-    job = Job(loop, work)
-    job.wait_for(awaited)
-    if (adopt := getattr(loop, "adopt_job", None)) is not None:
-        adopt(job)  # the simulator throws it away with its process, as it does tasks
+    """Run `work` as `Job.resume` does; None if it has ended by then."""
+    job = Job(loop=loop)  # Future's own constructor: one in Python would cost a call for each request
+    job._work, job._context, job._cancellations, job._must_cancel = work, copy_context(), 0, False
+    job.resume()
+    if job.done():
+        return None
+    _register_task(job)  # type: ignore[arg-type]
+    if (adopt := getattr(loop, "adopt", None)) is not None:
+        adopt(job, job._context)  # the simulator throws it away with its process, as it does every task
     return job
-
-
-@types.coroutine
-def own_task() -> Generator[None, None, None]:
-    """Move a job into a task; in a task, do nothing."""
-    if current_task() is None:
-        yield

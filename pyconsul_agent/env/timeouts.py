@@ -12,19 +12,16 @@ import asyncio.tasks
 from types import TracebackType
 from typing import Self
 
-from pyconsul_agent.env.inline import own_task
-
 sleep = asyncio.tasks.sleep
 """`asyncio.sleep` for the agent. A test that mocks that name must not make an embedded agent's loops spin."""
 
 
 class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking only
-    """Counts the cancellations that came after it was entered, not those of before."""
+    """Counts the cancellations that came after it was entered, not those of before. Entering gives up no turn."""
 
     _before = 0
 
     async def __aenter__(self) -> Self:
-        await own_task()
         self._before = _cancellations()
         await super().__aenter__()
         return self

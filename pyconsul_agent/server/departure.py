@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import own_task
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
@@ -85,7 +84,6 @@ class Departure:
 
     async def _begin(self, pools: Sequence[Pool]) -> list[bool]:
         """Say in each pool that we leave, in Consul's order; a slow one does not hold up the next. Who was a member."""
-        await own_task()
         async with asyncio.TaskGroup() as group:
             begun: list[asyncio.Task[bool]] = []
             for pool in pools:

@@ -21,7 +21,6 @@ import struct
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from pyconsul_agent.env.inline import Job
 from pyconsul_agent.sim.owner import OWNER, Owner, State, is_dead
 
 T = TypeVar("T")
@@ -233,17 +232,16 @@ class SimLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Task[T]:
         self._check_closed()  # type: ignore[attr-defined]
         task = SimTask(coro, loop=self, name=name, context=context)
+        self.adopt(task, context)
+        return task
+
+    def adopt(self, task: asyncio.Task[Any], context: contextvars.Context | None) -> None:
+        """Give a new task, or a job of `env.inline`, to its process."""
         owner = OWNER.get() if context is None else context.get(OWNER)
         if is_dead(owner):
             discard_task(task)
         elif owner is not None:
             owner.adopt(task)
-        return task
-
-    def adopt_job(self, job: Job) -> None:
-        """Called by `env.inline`."""
-        if (owner := OWNER.get()) is not None:
-            owner.adopt_job(job)
 
     def create_future(self) -> asyncio.Future[Any]:
         return SimFuture(loop=self)

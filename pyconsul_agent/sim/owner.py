@@ -12,8 +12,6 @@ import contextvars
 import enum
 from typing import Any
 
-from pyconsul_agent.env.inline import Job
-
 PRUNE_TASKS_MIN = 64
 
 
@@ -34,8 +32,6 @@ class Owner:
         self.held: list[asyncio.Handle] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._prune_at = PRUNE_TASKS_MIN
-        self.jobs: list[Job] = []
-        self._prune_jobs_at = PRUNE_TASKS_MIN
 
     @property
     def dead(self) -> bool:
@@ -48,13 +44,6 @@ class Owner:
             self._tasks = {task: None for task in self._tasks if not task.done()}
             self._prune_at = max(PRUNE_TASKS_MIN, 2 * len(self._tasks))
 
-    def adopt_job(self, job: Job) -> None:
-        """The same for a request that waits without a task."""
-        self.jobs.append(job)
-        if len(self.jobs) >= self._prune_jobs_at:
-            self.jobs = [each for each in self.jobs if each.waits_inline]
-            self._prune_jobs_at = max(PRUNE_TASKS_MIN, 2 * len(self.jobs))
-
     def pending_tasks(self) -> list[asyncio.Task[Any]]:
         """Tasks that have not ended, oldest first."""
         return [task for task in self._tasks if not task.done()]
@@ -62,7 +51,6 @@ class Owner:
     def forget_tasks(self) -> None:
         """Drop the references after the tasks were thrown away."""
         self._tasks.clear()
-        self.jobs.clear()
 
 
 OWNER: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("sim_owner", default=None)

@@ -107,8 +107,6 @@ class SimProcess:
         self._world.network.kill_owner(owner, power_loss=power_loss)
         for task in owner.pending_tasks():
             self._context.run(discard_task, task)
-        for job in [each for each in owner.jobs if each.waits_inline]:
-            _ = self._context.run(job.cancel)  # a task of the dead is discarded as it is made
         owner.forget_tasks()
         for call in list(self._calls):
             if not call.done():

@@ -89,13 +89,13 @@ def test_consistent_reads_of_one_turn_share_a_proof():
     example(scenario)
 
 
-def test_a_killed_agent_takes_its_requests_without_a_task_along():
+def test_a_killed_agent_takes_its_waiting_requests_along():
     async def scenario(site):
         (line,) = await watchers(site, site.client, await path_that_blocks(site), 1)
         (job,) = (each._job for each in site.client.agent._http._connections)
-        assert job.waits_inline
+        assert job.get_coro().cr_frame is not None
         site.client.kill()
-        assert job.cr_frame is None
+        assert job.get_coro().cr_frame is None
         line.writer.close()
 
     example(scenario)

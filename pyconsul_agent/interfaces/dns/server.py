@@ -69,7 +69,7 @@ class _InWork:
         """Its time is over."""
         self.is_late = True
         if self.job is not None:
-            _ = self.job.cancel()
+            self.job.cancel()
 
 
 class DNSServer:
@@ -149,10 +149,9 @@ class DNSServer:
         for socket in self._sockets:
             socket.close()
         self._sockets.clear()
-        tasks = [each.job.cancel() for each in self._in_work if each.job is not None]
-        for task in self._connections:
+        tasks = [*(each.job for each in self._in_work if each.job is not None), *self._connections]
+        for task in tasks:
             task.cancel()
-            tasks.append(task)
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # --- UDP ------------------------------------------------------------------------------------------------------
@@ -210,7 +209,7 @@ class DNSServer:
                     unread += data
             patience_s, left = TCP_IDLE_S, left - len(queries)
             replies: list[inline.Pending[bytes | None]] = [inline.Pending(loop) for _ in queries]
-            loop.call_soon(self._answer_stream, queries, replies, peer)  # outside of this task, they need none
+            loop.call_soon(self._answer_stream, queries, replies, peer)  # outside of this task, they start at once
             for pending in replies:
                 if (reply := await pending) is not None:
                     writer.write(len(reply).to_bytes(2, "big") + reply)

@@ -13,7 +13,8 @@ import io
 import sys
 import traceback
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from itertools import islice
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
@@ -21,7 +22,7 @@ from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Respons
 SECONDS_DEFAULT, SECONDS_MAX = 30.0, 300.0
 TRACE_SECONDS_DEFAULT, TRACE_STEP_S = 1.0, 0.02
 ROWS_MAX = 100
-TASKS_MAX = 2000
+NAMES_MAX = 8
 FRAMES_MAX = 32
 BUSY = "Could not enable CPU profiling: cpu profiling already in use"
 INDEX = "cmdline\ngoroutine\nheap\nallocs\nprofile?seconds=30\nthreadcreate\ntrace?seconds=1\n"
@@ -103,12 +104,24 @@ def _heap() -> str:
 
 
 def _tasks() -> str:
+    """Tasks and waiting requests, those with equal stacks together, as in Go's `debug=1`."""
     out = io.StringIO()
     tasks = sorted(asyncio.all_tasks(), key=lambda task: task.get_name())
     print(f"{len(tasks)} tasks", file=out)
-    for task in tasks[:TASKS_MAX]:
-        task.print_stack(limit=FRAMES_MAX, file=out)
+    by_stack: dict[tuple[tuple[str, int, str], ...], list[str]] = {}
+    for task in tasks:
+        by_stack.setdefault(tuple(islice(_awaiting(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
+    for stack, names in sorted(by_stack.items(), key=lambda group: -len(group[1])):
+        print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:NAMES_MAX])}", file=out)
+        out.writelines(traceback.format_list([(*place, None) for place in stack]))
     return out.getvalue() + _threads()
+
+
+def _awaiting(work: object) -> Iterator[tuple[str, int, str]]:
+    """File, line and function of a coroutine and of all that it awaits. `Task.print_stack` shows only the first."""
+    while (frame := getattr(work, "cr_frame", None) or getattr(work, "gi_frame", None)) is not None:
+        yield frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
+        work = getattr(work, "cr_await", None) or getattr(work, "gi_yieldfrom", None)
 
 
 def _threads() -> str:

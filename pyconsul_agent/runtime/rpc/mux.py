@@ -114,8 +114,8 @@ class MuxStream:
         self._connection.discard(self)
 
     async def _wait(self) -> None:
-        changed = self._changed = Pending(asyncio.get_running_loop())
-        await changed
+        self._changed = self._changed or Pending(asyncio.get_running_loop())  # which refuses a second waiter
+        await self._changed
 
     # called by the connection
     def on_data(self, data: bytes) -> None:

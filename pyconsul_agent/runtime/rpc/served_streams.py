@@ -40,7 +40,7 @@ class ServedSession:
         self.loop = asyncio.get_running_loop()
         self.scanner = netrpc.WholeValueCheck()
         self._served: dict[_ServedStream, None] = {}
-        self._ending: dict[asyncio.Task[None], None] = {}
+        self._ending: dict[asyncio.Future[None], None] = {}
         self._waiting: deque[MuxStream] = deque()
         self._connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._opened)
 
@@ -67,9 +67,9 @@ class ServedSession:
 
     def over(self, served: _ServedStream, job: inline.Job | None = None) -> None:
         """A stream has ended; `job` is its request, if that still waits."""
-        if job is not None:
-            self._ending[task := job.cancel()] = None
-            task.add_done_callback(self._ending.pop)
+        if job is not None and job.cancel():
+            self._ending[job] = None
+            job.add_done_callback(self._ending.pop)
         if served in self._served:
             del self._served[served]
             self.requests.streams.release(self.peer[0])

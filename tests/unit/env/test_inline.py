@@ -1,12 +1,17 @@
-"""The runner of requests: no task until something else than a `Pending` is awaited."""
+"""Jobs start and resume without a turn of the loop, and in all else behave as asyncio's tasks do."""
 
 import asyncio
+import contextvars
+import functools
 
 import pytest
 
 from pyconsul_agent.env import inline
+from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.timeouts import timeout
 from testbed.memory_net import run
+
+WHO = contextvars.ContextVar("who", default="nobody")
 
 
 async def in_callback(action):
@@ -27,13 +32,30 @@ def scenario(test):
     return wrapped
 
 
+def as_job_and_as_task(test):
+    """The same facts for both, on asyncio's loop and on that of our processes. `start(work)` gives the job or task."""
+
+    @pytest.mark.parametrize("factory", [None, loop_factory()], ids=["asyncio", "own loop"])
+    @pytest.mark.parametrize("kind", ["job", "task"])
+    def wrapped(kind, factory):
+        async def main():
+            loop = asyncio.get_running_loop()
+            make = functools.partial(inline.start, loop) if kind == "job" else loop.create_task
+            await test(loop, lambda work: in_callback(lambda: make(work)), [])
+
+        with asyncio.Runner(loop_factory=factory) as runner:
+            runner.run(main())
+
+    return wrapped
+
+
 @scenario
-async def test_a_job_starts_inline_and_is_resumed_by_its_reply_without_a_task(loop, seen):
+async def test_a_job_starts_inline_and_is_resumed_by_its_reply(loop, seen):
     pending = inline.Pending(loop)
 
     async def work():
-        seen.append(asyncio.current_task())
-        seen.append((await pending, asyncio.current_task()))
+        seen.append("started")
+        seen.append(await pending)
 
     def both():
         inline.start(loop, work())
@@ -41,7 +63,7 @@ async def test_a_job_starts_inline_and_is_resumed_by_its_reply_without_a_task(lo
         pending.set(2)
         return list(seen)
 
-    assert await in_callback(both) == [None, (1, None)]
+    assert await in_callback(both) == ["started", 1]
 
 
 @scenario
@@ -52,57 +74,191 @@ async def test_a_job_never_runs_inside_the_task_that_starts_or_answers_it(loop, 
         await pending
         seen.append(asyncio.current_task())
 
-    await in_callback(lambda: inline.start(loop, work()))
+    first = await in_callback(lambda: inline.start(loop, work()))
     pending.set(None)
-    inline.start(loop, work())
+    second = inline.start(loop, work())
     assert seen == []
-    await asyncio.sleep(1)
-    assert len(seen) == 2 and asyncio.current_task() not in seen
+    await asyncio.gather(first, second)
+    assert seen == [first, second]
 
 
 @scenario
-async def test_two_jobs_may_await_one_future_and_a_timeout_ends_only_its_own(loop, seen):
+async def test_a_job_that_answers_another_stays_the_current_task_with_its_own_variables(loop, seen):
+    pending = inline.Pending(loop)
+
+    async def work(name, step):
+        WHO.set(name)
+        me = asyncio.current_task()
+        await step()
+        seen.append((WHO.get(), asyncio.current_task() is me))
+
+    async def answer():
+        pending.set(None)
+
+    await in_callback(lambda: [inline.start(loop, each) for each in (work("a", lambda: pending), work("b", answer))])
+    assert seen == [("a", True), ("b", True)]
+
+
+@scenario
+async def test_entering_a_timeout_gives_up_no_turn(loop, seen):
+    async def work():
+        async with timeout(1), asyncio.timeout(1):
+            seen.append("inside")
+
+    assert await in_callback(lambda: (inline.start(loop, work()), list(seen))) == (None, ["inside"])
+
+
+@scenario
+async def test_the_error_of_a_job_goes_to_the_loop_before_and_after_its_first_wait(loop, seen):
+    pending = inline.Pending(loop)
+    loop.set_exception_handler(lambda _, context: seen.append(str(context["exception"])))
+
+    async def work(text, awaited=None):
+        if awaited is not None:
+            await awaited
+        raise ValueError(text)
+
+    works = work("at once"), work("answered", pending), work("woken", asyncio.sleep(1))
+    await in_callback(lambda: ([inline.start(loop, each) for each in works], pending.set(None)))
+    await asyncio.sleep(2)
+    assert seen == ["at once", "answered", "woken"]
+
+
+@scenario
+async def test_no_job_is_given_to_create_task_which_tracers_wrap(loop, seen):
+    loop.create_task = lambda work, **_: seen.append(work)
+
+    async def work():
+        with pytest.raises(TimeoutError):
+            async with timeout(1):
+                await inline.Pending(loop)
+        await asyncio.sleep(1)
+
+    await (await in_callback(lambda: inline.start(loop, work())))
+    del loop.create_task
+    assert seen == []
+
+
+@as_job_and_as_task
+async def test_context_variables_stay_with_who_has_set_them(loop, start, seen):
+    async def work(name, pending):
+        WHO.set(name)
+        await pending
+        await asyncio.sleep(0)
+        seen.append(WHO.get())
+
+    first, second = inline.Pending(loop), inline.Pending(loop)
+    both = [await start(work("a", first)), await start(work("b", second))]
+    assert await in_callback(lambda: (second.set(None), first.set(None), WHO.get())[2]) == "nobody"
+    await asyncio.gather(*both)
+    assert sorted(seen) == ["a", "b"]
+
+
+@as_job_and_as_task
+async def test_timeouts_end_their_own_block_and_the_work_goes_on(loop, start, seen):
+    async def work():
+        for limit in (timeout, asyncio.timeout):
+            with pytest.raises(TimeoutError):
+                async with limit(0):
+                    await inline.Pending(loop)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(asyncio.Event().wait(), 0.001)
+        seen.append((await asyncio.wait_for(asyncio.sleep(0, "in time"), 60), asyncio.current_task().cancelling()))
+
+    await (await start(work()))
+    assert seen == [("in time", 0)]
+
+
+@as_job_and_as_task
+async def test_a_task_group_cancels_its_parent_when_a_child_fails(loop, start, seen):
+    async def fails():
+        raise ValueError
+
+    async def work():
+        with pytest.raises(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fails())
+                await inline.Pending(loop)
+        seen.append("goes on")
+
+    await (await start(work()))
+    assert seen == ["goes on"]
+
+
+@as_job_and_as_task
+async def test_two_may_await_one_future(loop, start, seen):
     future = loop.create_future()
 
     async def waits():
         seen.append(await future)
 
-    async def gives_up():
-        with pytest.raises(TimeoutError):
-            async with timeout(1):
-                await inline.Pending(loop)
-        seen.append("late")
-
-    await in_callback(lambda: [inline.start(loop, work) for work in (waits(), waits(), gives_up())])
-    await asyncio.sleep(2)
+    both = [await start(waits()), await start(waits())]
     future.set_result("news")
-    await asyncio.sleep(1)
-    assert seen == ["late", "news", "news"]
+    await asyncio.gather(*both)
+    assert seen == ["news", "news"]
 
 
-@scenario
-async def test_a_cancelled_job_cleans_up_and_is_not_resumed_by_its_reply(loop, seen):
+@as_job_and_as_task
+async def test_a_second_waiter_of_one_result_is_refused_and_the_first_is_answered(loop, start, seen):
+    pending = inline.Pending(loop)
+
+    async def waits():
+        seen.append(await pending)
+
+    first = await start(waits())
+    await asyncio.sleep(0)
+    with pytest.raises(RuntimeError, match="already waits"):
+        await pending
+    pending.set("news")
+    await first
+    assert seen == ["news"]
+
+
+@as_job_and_as_task
+async def test_a_cancellation_wins_over_a_reply_of_the_same_turn_in_either_order(loop, start, seen):
     async def work(awaited):
         try:
             seen.append(await awaited)
         finally:
             seen.append("over")
 
-    for awaited in (inline.Pending(loop), loop.create_future()):
-        task = await in_callback(lambda awaited=awaited: inline.start(loop, work(awaited)).cancel())
-        await asyncio.wait([task])
-        assert task.cancelled()
-        assert awaited.cancelled() if asyncio.isfuture(awaited) else awaited.set("too late") is None
+    for order in (1, -1):
+        pending = inline.Pending(loop)
+        running = await start(work(pending))
+        await asyncio.sleep(0)
+        for step in (running.cancel, functools.partial(pending.set, "too late"))[::order]:
+            step()
+        await asyncio.wait([running])
+        assert running.cancelled() and not running.cancel()
     assert seen == ["over", "over"]
 
 
-@scenario
-async def test_the_error_of_a_job_goes_to_the_loop_and_not_to_who_answers_it(loop, seen):
+@as_job_and_as_task
+async def test_a_cancellation_reaches_the_awaited_future_also_when_it_comes_from_inside(loop, start, seen):
+    async def work(future, inside):
+        if inside:
+            asyncio.current_task().cancel()
+        await future
+
+    for inside in (False, True):
+        future = loop.create_future()
+        running = await start(work(future, inside))
+        await asyncio.sleep(0)
+        if not inside:
+            running.cancel()
+        await asyncio.wait([running])
+        assert running.cancelled() and future.cancelled()
+
+
+@as_job_and_as_task
+async def test_it_is_listed_among_all_tasks_while_it_waits(loop, start, seen):
     pending = inline.Pending(loop)
-    loop.set_exception_handler(lambda _, context: seen.append(str(context["exception"])))
 
     async def work():
-        raise ValueError(await pending)
+        await pending
 
-    await in_callback(lambda: (inline.start(loop, work()), pending.set("broken")))
-    assert seen == ["broken"]
+    running = await start(work())
+    assert running in asyncio.all_tasks()
+    pending.set(None)
+    await running
+    assert running not in asyncio.all_tasks()

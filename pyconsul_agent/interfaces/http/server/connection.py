@@ -150,9 +150,9 @@ class Connection(TimedProtocol):
         self._fail_body(cut_off())
         self.resume_writing()
         if self._job is not None:
-            _ = self._job.cancel()
+            self._job.cancel()
 
-    def end(self, answer: bytes = b"") -> asyncio.Task[None] | None:
+    def end(self, answer: bytes = b"") -> inline.Job | None:
         """Close now; the handler in flight, cancelled. A request that has no answer yet gets this one."""
         self._cancel_timers()
         if self._transport is not None:
@@ -160,7 +160,7 @@ class Connection(TimedProtocol):
                 self._transport.write(answer)
                 self._transport.close()
             self._transport.abort()
-        return None if self._job is None else self._job.cancel()
+        return self._job if self._job is not None and self._job.cancel() else None
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -269,7 +269,8 @@ class Connection(TimedProtocol):
         elif now.blocks if isinstance(now, Head) else now.stream is not None and not now.finite:
             if self._waiting and self._writable and not now.http10:
                 rest = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
-                job.cancel().add_done_callback(lambda _: self._done(rest))
+                job.cancel()
+                job.add_done_callback(lambda _: self._done(rest))
             else:
                 self._close()
         elif waited_s >= EOF_READ_GRACE_S and isinstance(now, Head) and now.method == "GET" and not self._waiting:
@@ -360,8 +361,8 @@ class Connection(TimedProtocol):
                         stamp = None
                 assert isinstance(response, Response)
                 self._answering = response
-                if self._job is not None and response.stream is None and self._job.waits_inline:
-                    await server.answers.its_turn(self._loop)  # a reply has resumed it, most often one of several
+                if self._job is not None and response.stream is None:
+                    await server.answers.its_turn(self._loop)  # it has waited, and is most often one of several
                 keep_alive = self._write(item, response, stamp)
                 if response.stream is not None:
                     await self._send_stream(item, response)
