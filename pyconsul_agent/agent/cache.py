@@ -24,6 +24,7 @@ from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.structs.base import Duration, duration, record, seconds
@@ -112,19 +113,15 @@ def _of_entry(entry: Entry, *, hit: bool, age_s: float = 0.0) -> Cached[Any]:
 
 
 class _Slot:
-    """An entry and who works on it: `done` is set, and replaced, each time that a fetch has ended."""
+    """An entry and who works on it: `fetches` is notified each time that a fetch has ended, and when it goes."""
 
     def __init__(self, entry: Entry, rights: Authorizer | None) -> None:
         self.entry = entry
         self.rights = rights
         """Of its token when the entry was made; None while ACLs are off."""
         self.task: asyncio.Task[None] | None = None
-        self.done = asyncio.Event()
+        self.fetches = Notifier()
         self.hurry = asyncio.Event()
-
-    def wake(self) -> None:
-        done, self.done = self.done, asyncio.Event()
-        done.set()
 
 
 class Cache:
@@ -213,7 +210,8 @@ class Cache:
         entry = self._table.find(key, now)
         if entry is not None and entry.answers(request, now, first=True):
             return _of_entry(entry, hit=True, age_s=entry.age_s(now))
-        fetched = self._next(self._fetching(kind, request, key, now, rights), kind, request)
+        slot = self._fetching(kind, request, key, now, rights)
+        fetched = self._next(slot, slot.fetches.version, slot.entry.index, kind, request)
         if tokens is None or not request.min_query_index:
             return await fetched
         try:
@@ -221,22 +219,24 @@ class Cache:
         except RightEnded:
             return await self.get(kind, replace(request, min_query_index=0))
 
-    async def _next(self, slot: _Slot, kind: Kind[RequestT, ReplyT], request: RequestT) -> Cached[ReplyT]:
-        """Wait for the fetch that answers `request`."""
+    async def _next(
+        self, slot: _Slot, seen: int, index: int, kind: Kind[RequestT, ReplyT], request: RequestT
+    ) -> Cached[ReplyT]:
+        """Wait for the fetch that answers `request`. None up to version `seen` has, when the entry had `index`."""
         wait_s = seconds(request.max_query_time) or WAIT_DEFAULT_S
         deadline = asyncio.get_running_loop().time() + wait_s
         while True:
-            done, index = slot.done, slot.entry.index
             try:
                 # Only what is there may be given when the time is over; the first fetch has the call's own time-out.
                 async with timeout_at(deadline if slot.entry.valid else None):
-                    await done.wait()
+                    await slot.fetches.after(seen)
             except TimeoutError:
                 return _of_entry(slot.entry, hit=False)
-            entry, now = slot.entry, self._clock.monotonic()
+            entry, seen, now = slot.entry, slot.fetches.version, self._clock.monotonic()
             # A restore can lower the index. It ends blocking queries at servers, and so it does here.
             if entry.answers(request, now, first=False) or entry.index < index:
                 return _of_entry(entry, hit=False)
+            index = entry.index
             if entry.error is not None:
                 if entry.excuses(request, now):
                     return _of_entry(entry, hit=True, age_s=entry.age_s(now))
@@ -281,7 +281,7 @@ class Cache:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("Cache fetch failed", error=f"{type(error).__name__}: {error}")
             self._table.failed(slot.entry, RPCError("internal error"), self._clock.monotonic())
-        slot.wake()
+        slot.fetches.notify()
 
     def _forget(self, entries: list[Entry]) -> None:
         """What the table has let go needs no refreshing any more."""
@@ -292,7 +292,7 @@ class Cache:
             del self._slots[entry.key]
             if slot.task is not None and slot.task is not asyncio.current_task():
                 slot.task.cancel()
-            slot.wake()
+            slot.fetches.notify()
 
     # --- fetching ---------------------------------------------------------------------------------------------
 
@@ -314,7 +314,7 @@ class Cache:
                 self._forget([entry])
             if not kind.refreshed or entry.gone:
                 return
-            slot.wake()
+            slot.fetches.notify()
             pause = entry.backoff_s(self._draw)
             if entry.index == index and entry.error is None and self._clock.monotonic() - began < REFRESH_PAUSE_S:
                 pause = max(pause, REFRESH_PAUSE_S)
@@ -365,7 +365,7 @@ class Cache:
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
                 self._forget(self._table.arrived(entry, view.reply(), view.index, self._clock.monotonic()))
                 slot.hurry.clear()
-                slot.wake()
+                slot.fetches.notify()
                 if entry.gone:
                     break
         return news

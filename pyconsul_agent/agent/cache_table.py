@@ -76,6 +76,8 @@ class Entry:
     rendering: LastRendering = field(default_factory=LastRendering)
     valid: bool = False
     index: int = 0
+    highest_index: int = 0
+    """Above `index` after a restore: who waits on an index up to this one holds an answer that is no more."""
     weight: int = BYTES_PER_ENTRY
     error: ConsulError | None = None
     fetched_at: float = 0.0
@@ -93,7 +95,8 @@ class Entry:
         if not self.valid:
             return False
         if self.refreshed:
-            return not 0 < asked.min_query_index >= self.index
+            known = asked.min_query_index
+            return known < self.index or self.index < known <= self.highest_index
         if asked.must_revalidate if first else self.error is not None:
             # compat: when a revalidation fails, 1.10 gives the old value without saying so.
             return False
@@ -145,6 +148,7 @@ class Table:
     def arrived(self, entry: Entry, value: object, index: int, now: float) -> list[Entry]:
         """A fetch gave `value`; returns what had to go, maybe the entry itself."""
         entry.value, entry.valid, entry.index = value, True, max(index, 1)
+        entry.highest_index = max(entry.highest_index, entry.index)
         entry.rendering = LastRendering()
         entry.error, entry.lost_contact_at, entry.fetched_at = None, None, now
         # An index of 0 means that nothing was ever written; asking again at once would not block.

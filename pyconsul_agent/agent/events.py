@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.member import UserEvent
@@ -84,7 +85,8 @@ class Events:
         self._node = node
         self._services = services
         self._kept: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self._watchers: dict[Callable[[], None], None] = {}
+        self.arrivals = Notifier()
+        """Of each event that is kept."""
 
     def take(self, serf_event: UserEvent) -> Event | None:
         """An event that is meant for this agent, kept; one whose filters cannot be used is not. Raises DecodeError.
@@ -98,8 +100,7 @@ class Events:
         if event.name == REMOTE_EXEC:
             return event
         self._kept.append(event)
-        for wake in tuple(self._watchers):
-            wake()
+        self.arrivals.notify()
         return event
 
     def _is_meant(self, event: Event) -> bool:
@@ -118,11 +119,3 @@ class Events:
     def list(self, name: str = "") -> Sequence[Event]:
         """Those kept, or those of a name."""
         return [event for event in self._kept if not name or event.name == name]
-
-    def watch(self, wake: Callable[[], None]) -> None:
-        """Call `wake` at each new event."""
-        self._watchers[wake] = None
-
-    def unwatch(self, wake: Callable[[], None]) -> None:
-        """End a `watch`."""
-        self._watchers.pop(wake, None)

@@ -15,7 +15,9 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Refused, RPCError, SigningRateLimited
 from pyconsul_agent.records import dataclass
@@ -35,7 +37,7 @@ RETRY_S = 1.0
 RATE_ATTEMPTS_MAX = 10
 WAIT_MIN_S = 0.001
 ROOTS_WAIT_S = 30.0
-"""A restore between two waits for the roots is noticed after it."""
+"""A step of the wall clock, or an entry that had to go for others, is noticed after it."""
 
 _Key = tuple[str, str, str, tuple[str, ...]]
 
@@ -54,6 +56,7 @@ class _Entry:
     outdated: bool = False
     """Whether another root is active, and no renewal has been tried since."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    renewals: Notifier = field(default_factory=Notifier)
 
 
 class Leaves:
@@ -79,13 +82,15 @@ class Leaves:
             async with entry.lock:
                 roots = (await self._cache.get(CA_ROOTS, for_roots)).value
                 leaf = await self._current(entry, service, asked, roots)
+                seen = entry.renewals.version
             left_s = deadline - self._clock.monotonic()
             if leaf.modify_index != asked.min_query_index or left_s <= 0:
                 # As in Consul, only a blocking query that did not have to wait counts as a hit.
                 hit = leaf is known and asked.min_query_index not in (0, leaf.modify_index)
                 return Cached(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
-            await self._wait(replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s)))
+            for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
+            await together(self._wait(for_news), entry.renewals.after(seen))  # another caller may renew it first
 
     def _entry(self, key: _Key) -> _Entry:
         return self._entries.use(key) or self._entries.put(key, _Entry(key[3]))
@@ -143,6 +148,7 @@ class Leaves:
         entry.renew_at = max(due, self._now() + SPREAD_S)  # a clock that is far ahead must not renew without pause
         entry.fetched_at = self._clock.monotonic()
         entry.leaf = replace(leaf, private_key_pem=issuing.key_pem(key))
+        entry.renewals.notify()
         return entry.leaf
 
     async def _signed(self, request: CASignRequest, attempts: int) -> IssuedCert:

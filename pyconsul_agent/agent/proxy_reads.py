@@ -23,7 +23,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
 WAIT = duration(30.0)
-"""Of a wait in the cache. A restore between two waits is noticed after it."""
+"""Of a wait in the cache."""
 QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 FAILURES_MAX = 3

@@ -117,6 +117,19 @@ def test_another_kind_of_key_rotates_the_root_and_new_leaves_are_valid_under_bot
     simulate(scenario)
 
 
+def test_a_leaf_that_another_caller_renews_reaches_its_watcher_at_once():
+    async def scenario(site):
+        api = await site.server(connect=ON)
+        lines = {f"{LEAF}{n}": (await api.ok(f"{LEAF}{n}"))["ModifyIndex"] for n in range(4)}
+        waiting = asyncio.gather(*(api.ok(f"{line}?index={index}") for line, index in lines.items()))
+        await api.ok(CONFIGURE, builtin(PrivateKeyBits=384))
+        await asyncio.sleep(0.1)
+        renewed = [await api.ok(line) for line in lines]
+        assert await asyncio.wait_for(waiting, 0.1) == renewed
+
+    simulate(scenario)
+
+
 def test_a_rotation_can_be_forced_in_snake_case():
     async def scenario(site):
         api = await site.server(connect=ON)

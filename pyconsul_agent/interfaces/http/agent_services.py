@@ -12,7 +12,7 @@ from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, Unrestricted
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.registry import NotTTL, Registry, complete_service
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import multi_error, reason_of
 from pyconsul_agent.interfaces.http.agent_rights import (
     on_node,
@@ -149,20 +149,18 @@ class AgentServices(Handlers):
     async def _until_changed(self, identity: str, known: str, limit_s: float) -> None:
         """Wait while the service has the hash that the caller knows, with the limits of every blocking query."""
         state = self._registry.state
-        changed = asyncio.Event()
+        changes = Notifier()
 
         def notify(service_id: str) -> None:
             if service_id == identity:
-                changed.set()
+                changes.notify()
+
+        def has_changed() -> bool:
+            return (service := state.service(identity)) is None or content_hash(service) != known
 
         state.watch(notify)
         try:
-            async with timeout(limit_s):
-                while (service := state.service(identity)) is not None and content_hash(service) == known:
-                    changed.clear()
-                    await changed.wait()
-        except TimeoutError:
-            return
+            await changes.until(has_changed, asyncio.get_running_loop().time() + limit_s)
         finally:
             state.unwatch(notify)
 

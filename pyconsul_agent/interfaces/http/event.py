@@ -10,7 +10,6 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.events import Event, Events, filter_problem
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import Forbidden, RPCError
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers, read_fields
@@ -73,17 +72,9 @@ class EventEndpoints(ServerHandlers):
         name = request.query.get("name")
         known = fields["min_query_index"]
         limit_s = seconds(fields["max_query_time"] or self._defaults.wait_max)
-        changed = asyncio.Event()
-        self._events.watch(changed.set)
-        try:
-            async with timeout(limit_s):
-                while known and _index(self._visible(name, request.rights)) == known:
-                    changed.clear()
-                    await changed.wait()
-        except TimeoutError:
-            pass  # the list as it is, under the same index
-        finally:
-            self._events.unwatch(changed.set)
+        if known:
+            deadline = asyncio.get_running_loop().time() + limit_s
+            await self._events.arrivals.until(lambda: _index(self._visible(name, request.rights)) != known, deadline)
         shown = self._visible(name, request.rights)
         is_anonymous = request.who is None or request.who.is_anonymous  # it is not told that events were left out
         total = len(shown) if is_anonymous else len(self._events.list(name))

@@ -96,7 +96,8 @@ class MuxStream:
         while left := session.unsent(self.number):
             try:
                 async with timeout(stall_s):
-                    await self._wait()
+                    while session.unsent(self.number) == left and self._error is None:
+                        await self._wait()
             except TimeoutError:
                 if session.unsent(self.number) >= left:
                     raise ConnectionLost("the peer does not read its stream") from None

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import Cache, key_of
 from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, encoded_bytes
@@ -190,6 +191,34 @@ async def test_a_blocking_read_ends_when_a_restore_lowers_the_index(cache, serve
     await nodes(cache)
     asyncio.get_running_loop().call_later(2.0, servers.write, 3)
     assert await asyncio.wait_for(nodes(cache, min_query_index=5), 3) == ("n3", MISS)
+
+
+@scenario()
+async def test_a_blocking_read_that_comes_after_a_restore_is_told_the_lower_index_at_once(cache, servers):
+    await nodes(cache)
+    await asyncio.sleep(2)
+    servers.write(3)
+    await asyncio.sleep(2)
+    assert (await asyncio.wait_for(nodes(cache, min_query_index=5), 0.1))[0] == "n3"
+    for index in (3, 6):  # its own, and one that it never had
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(nodes(cache, min_query_index=index), 60)
+
+
+@scenario()
+async def test_a_change_is_not_lost_however_long_the_check_of_a_token_delays_the_wait(cache, servers):
+    class SlowTokens:
+        def at_once(self, secret):
+            return UNRESTRICTED
+
+        async def while_holds(self, secret, holds, work):
+            servers.write(6)
+            await asyncio.sleep(2)
+            return await work
+
+    cache._tokens = SlowTokens()
+    await nodes(cache)
+    assert await asyncio.wait_for(nodes(cache, min_query_index=5), 3) == ("n6", MISS)
 
 
 @scenario()

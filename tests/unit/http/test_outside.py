@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from pyconsul_agent.env import inline
 from pyconsul_agent.interfaces.http.outside import Outside
 from pyconsul_agent.interfaces.http.profiles import BUSY, Profiles
 from pyconsul_agent.interfaces.http.server.message import Query, Request
@@ -139,6 +140,27 @@ def test_a_folder_is_served_in_place_of_the_built_in_files(tmp_path: Path):
 def test_profiles_need_enable_debug():
     response = ask(Outside(None), "/debug/pprof/heap")
     assert (response.status, response.body) == (401, b"ACL support disabled")
+
+
+def test_the_profile_of_tasks_groups_waiting_requests_by_where_they_wait():
+    async def blocked_read():
+        await asyncio.Event().wait()
+
+    async def handler():
+        await blocked_read()
+
+    async def scenario():
+        jobs = [inline.start(asyncio.get_running_loop(), handler()) for _ in range(100)]
+        await asyncio.sleep(0)
+        text = (await asked(Outside(None, Profiles()), "/debug/pprof/goroutine")).body.decode()
+        for job in jobs:
+            job.cancel()
+        await asyncio.wait(jobs)
+        return text
+
+    head, group, *_ = asyncio.run(scenario()).split(" @ ")
+    assert head == "101 tasks\n100"
+    assert group.startswith("request\n") and group.index("in handler") < group.index("in blocked_read")
 
 
 def test_profiles_tell_of_objects_tasks_and_time():

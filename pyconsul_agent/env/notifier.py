@@ -1,0 +1,53 @@
+"""Waits that cannot lose a wake-up: the waiter names the state that it has seen.
+
+An `asyncio.Event` that is cleared or replaced loses what happens between a look at the state and the wait, as soon as
+any `await` comes between the two. A `Notifier` has no wait without a version or a predicate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from pyconsul_agent.env.timeouts import timeout_at
+
+
+class Notifier:
+    """Counts the changes of some state, for any number of waiters."""
+
+    __slots__ = ("_waiters", "version")
+
+    def __init__(self) -> None:
+        self.version = 0
+        self._waiters: dict[asyncio.Future[None], None] = {}
+
+    def notify(self) -> None:
+        """The state has changed. Waiters run in a later callback."""
+        self.version += 1
+        if self._waiters:
+            waiters, self._waiters = self._waiters, {}
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    async def after(self, seen: int) -> None:
+        """Wait until `version` is no longer `seen`, which was read before the look at the state."""
+        if self.version == seen:
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters[waiter] = None
+            try:
+                await waiter
+            finally:
+                self._waiters.pop(waiter, None)
+
+    async def until(self, holds: Callable[[], object], deadline: float | None = None) -> bool:
+        """Wait until `holds()`, at most until a time of the loop's clock; whether it holds at the return."""
+        try:
+            async with timeout_at(deadline) as limit:
+                while not holds():
+                    await self.after(self.version)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            return bool(holds())
+        return True

@@ -1,0 +1,49 @@
+"""A wait that names what it has seen misses no change, however many turns lie between the look and the wait."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.env.notifier import Notifier
+from testbed.memory_net import run
+
+
+def test_a_change_between_the_look_and_the_wait_ends_the_wait_at_once():
+    async def scenario():
+        notifier = Notifier()
+        seen = notifier.version
+        notifier.notify()
+        await asyncio.sleep(1)
+        async with asyncio.timeout(0):
+            await notifier.after(seen)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(60):
+                await notifier.after(notifier.version)
+
+    run(scenario())
+
+
+def test_a_cancelled_waiter_leaves_the_others_waiting_and_nothing_behind():
+    async def scenario():
+        notifier = Notifier()
+        gone, stays = (asyncio.create_task(notifier.after(0)) for _ in range(2))
+        await asyncio.sleep(1)
+        gone.cancel()
+        await asyncio.sleep(1)
+        assert not stays.done() and len(notifier._waiters) == 1
+        notifier.notify()
+        await stays
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("changes", "ends"), [(2, (True, 2)), (1, (False, 10))])
+def test_a_predicate_is_asked_again_after_each_change_until_the_deadline(changes, ends):
+    async def scenario():
+        loop, notifier = asyncio.get_running_loop(), Notifier()
+        began = loop.time()
+        for second in range(changes):
+            loop.call_later(second + 1, notifier.notify)
+        return await notifier.until(lambda: notifier.version == 2, began + 10), round(loop.time() - began)
+
+    assert run(scenario()) == ends
