@@ -2,7 +2,8 @@
 
 Order is a function of the seed. Callbacks run first in, first out, as asyncio promises *within* a process; with
 `shuffle` the queues of different simulated processes are interleaved at random, and timers due at the same instant fire
-in random order, because nothing promises an order there.
+in random order, because nothing promises an order there. With `postponed_steps`, a task that is ready may have to wait
+for other callbacks, or for a moment as on a slow machine: whatever can happen during an `await` then does.
 
 The cyclic garbage collector may call finalizers, and these may schedule callbacks; so it runs at fixed step numbers
 only (see `GC_STEPS`).
@@ -21,6 +22,7 @@ import struct
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from pyconsul_agent.env.inline import Job
 from pyconsul_agent.sim.owner import OWNER, Owner, State, is_dead
 
 T = TypeVar("T")
@@ -34,6 +36,7 @@ GC_STEPS = 200_000
 CANCELLED_TIMERS_MIN = 256
 JOB_DELAY_S = (0.00002, 0.002)
 """Bounds of how long a job of a simulated thread takes to start, and its answer to come back."""
+POSTPONED_S_MAX = 0.004
 
 
 class SimError(Exception):
@@ -97,6 +100,8 @@ class SimLoop(asyncio.BaseEventLoop):
     ) -> None:
         super().__init__()
         self.steps = 0
+        self.postponed_steps = 0.0
+        """The share of tasks' steps that are put off. Other callbacks keep their order."""
         self.digest = hashlib.sha256()
         self._random = rng
         self._shuffle = shuffle
@@ -175,6 +180,8 @@ class SimLoop(asyncio.BaseEventLoop):
                 if owner.state is State.PAUSED:
                     owner.held.append(handle)
                 continue
+            if self.postponed_steps and self._postpone(handle):
+                continue
             self.steps += 1
             handle._run()
         if self.steps > self._steps_max:
@@ -182,6 +189,18 @@ class SimLoop(asyncio.BaseEventLoop):
         if self._next_gc is not None and self.steps >= self._next_gc:
             self._next_gc = self.steps + GC_STEPS
             gc.collect()
+
+    def _postpone(self, handle: asyncio.Handle) -> bool:
+        """Put the step of a task off, by a turn or by some time, if that is drawn."""
+        task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
+        if not isinstance(task, asyncio.Task | Job) or self._random.random() >= self.postponed_steps:
+            return False
+        if self._random.random() < 0.5:
+            self._ready.append(handle)
+        else:
+            when = self._now + self._random.uniform(0.0, POSTPONED_S_MAX)
+            self.call_at(when, self._ready.append, handle, context=contextvars.Context())
+        return True
 
     def _jump(self) -> None:
         """Move time to the next timer that was not cancelled."""

@@ -160,3 +160,21 @@ def test_sets_of_tasks_and_futures_have_an_order_of_their_own():
     first = run(test())
     assert all(run(test()) == first for _ in range(5))
     assert sorted(first[0]) == list(range(50))
+
+
+def test_postponed_steps_vary_the_order_of_tasks_and_not_that_of_callbacks():
+    async def test():
+        loop, tasks, callbacks = asyncio.get_running_loop(), [], []
+        loop.postponed_steps = 0.5
+
+        async def note(number):
+            tasks.append(number)
+
+        for number in range(20):
+            loop.call_soon(callbacks.append, number)
+        await asyncio.gather(*map(note, range(20)))
+        return tasks, callbacks, loop.time()
+
+    tasks, callbacks, end = run(test())
+    assert tasks != sorted(tasks) == callbacks == list(range(20))
+    assert START_S < end < START_S + 0.1
