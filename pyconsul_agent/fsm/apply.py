@@ -16,6 +16,7 @@ from pyconsul_agent.records import dataclass
 from pyconsul_agent.state import (
     config_entry,
     coordinate,
+    indexes,
     intention,
     kv,
     losses,
@@ -321,6 +322,7 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     """Apply one command in `txn` and end it; returns the result or, as a value, the error."""
     try:
         result = handler(txn, body)
+        indexes.raise_outdated(txn)
     except NotApplied as error:
         txn.undo()
         losses.note(txn, str(error))

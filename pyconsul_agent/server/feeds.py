@@ -19,6 +19,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.state import acl, health
+from pyconsul_agent.state.catalog import connect_index
 from pyconsul_agent.state.changed_nodes import node_of
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.table import fold
@@ -146,7 +147,7 @@ class Feed:
             # The index of what is not there goes on with that of the catalog, which nobody watches for it.
             view = view_of(self._store, self.rights)
             index, _ = health.service_nodes(view, WatchSet(), self._name, connect=self._connect)
-            self.index = max(1, index)
+            self.index = self._index_of(index)
         index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
         return index, (yield from mapped(sorted(rows), lambda key: encode_event(index, rows[key].part())))
 
@@ -237,8 +238,12 @@ class Feed:
                 row = _Row(instance)
                 new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
-        self.index, self._looked_at = max(1, index), self._store.changed_nodes.position
+        self.index, self._looked_at = self._index_of(index), self._store.changed_nodes.position
         return chain(map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
+
+    def _index_of(self, of_instances: int) -> int:
+        """The index that a query of the same instances has."""
+        return max(1, connect_index(self._store, of_instances) if self._connect else of_instances)
 
     def _shows(self, instance: CheckServiceNode) -> bool:
         """Who asks for proxies of a service must be allowed to know that one too."""
@@ -267,7 +272,7 @@ class Feeds:
         self._store = store
         self._watcher: int | None = None
         """Tells of changes of rights, as soon as there are any."""
-        # By the exact name: the watches and indexes of a service that is not there know letter case.
+        # By the exact name: rules of ACLs know letter case.
         self._feeds: dict[Key, Feed] = {}
         self._idle: dict[Key, asyncio.TimerHandle] = {}
 

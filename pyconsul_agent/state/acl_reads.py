@@ -1,12 +1,12 @@
 """Reads of ACLs: tokens, policies, roles, binding rules and auth methods as they are now.
 
 A link shows the present name of what it leads to; links to what is gone are left out. The index of every answer is that
-of its table.
+of its table, or of what a link leads to if that is higher.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -32,22 +32,18 @@ LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink
 
 def token_by_secret(store: Store, watch: WatchSet, secret_id: str) -> tuple[int, ACLToken | None]:
     """A token by what its owner sends."""
-    watch.table(TOKENS)
-    return store.index(TOKENS), _shown(store, store.tables.acl_tokens.get(raw(secret_id)))
+    return _token(store, watch, store.tables.acl_tokens.get(raw(secret_id)))
 
 
 def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[int, ACLToken | None]:
     """A token by its public ID. Raises RPCError for what is no UUID."""
-    watch.table(TOKENS)
-    key = _uuid(accessor_id, "token")
-    return store.index(TOKENS), _shown(store, store.tables.acl_tokens.first("accessor", key))
+    return _token(store, watch, store.tables.acl_tokens.first("accessor", _uuid(accessor_id, "token")))
 
 
 def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
     """The tokens that are wanted. compat: in the order of their secrets."""
-    watch.table(TOKENS)
     rows = sorted(filter(wanted, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
-    return store.index(TOKENS), [with_names(store, row) for row in rows]
+    return _tokens_index(store, watch, rows), [with_names(store, row) for row in rows]
 
 
 def policy(store: Store, watch: WatchSet, policy_id: str) -> tuple[int, ACLPolicy | None]:
@@ -70,20 +66,18 @@ def policies(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) ->
 
 def role(store: Store, watch: WatchSet, role_id: str) -> tuple[int, ACLRole | None]:
     """A role by ID. Raises RPCError for what is no UUID."""
-    watch.table(ROLES)
-    return store.index(ROLES), _role_shown(store, store.tables.acl_roles.get(_uuid(role_id, "role")))
+    return _role(store, watch, store.tables.acl_roles.get(_uuid(role_id, "role")))
 
 
 def role_by_name(store: Store, watch: WatchSet, name: str) -> tuple[int, ACLRole | None]:
     """A role by name."""
-    watch.table(ROLES)
-    return store.index(ROLES), _role_shown(store, store.tables.acl_roles.first("name", fold(name)))
+    return _role(store, watch, store.tables.acl_roles.first("name", fold(name)))
 
 
 def roles(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) -> tuple[int, list[ACLRole]]:
     """All roles, or those of `ids` that exist."""
-    watch.table(ROLES)
-    return store.index(ROLES), [role_with_names(store, row) for row in _rows(store.tables.acl_roles, ids)]
+    rows = _rows(store.tables.acl_roles, ids)
+    return _roles_index(store, watch, rows), [role_with_names(store, row) for row in rows]
 
 
 def binding_rule(store: Store, watch: WatchSet, rule_id: str) -> tuple[int, ACLBindingRule | None]:
@@ -132,8 +126,33 @@ def _uuid(text: str, what: str) -> bytes:
 # --- links ------------------------------------------------------------------------------------------------------
 
 
-def _shown(store: Store, token: ACLToken | None) -> ACLToken | None:
-    return None if token is None else with_names(store, token)
+def linked_index(store: Store, watch: WatchSet, table: Table[RowT], ids: Iterable[str]) -> int:
+    """The index of the policies or roles with these IDs; that of their table if one is missing."""
+    index = 0
+    for key in map(row_id, set(ids)):
+        watch.row(table.name, key)
+        row = table.get(key)
+        index = max(index, store.index(table.name) if row is None else row.modify_index)
+    return index
+
+
+def _tokens_index(store: Store, watch: WatchSet, rows: Sequence[ACLToken]) -> int:
+    watch.table(TOKENS)
+    return max(
+        store.index(TOKENS),
+        linked_index(store, watch, store.tables.acl_policies, (link.id for row in rows for link in row.policies or ())),
+        linked_index(store, watch, store.tables.acl_roles, (link.id for row in rows for link in row.roles or ())),
+    )
+
+
+def _roles_index(store: Store, watch: WatchSet, rows: Sequence[ACLRole]) -> int:
+    watch.table(ROLES)
+    policy_ids = (link.id for row in rows for link in row.policies or ())
+    return max(store.index(ROLES), linked_index(store, watch, store.tables.acl_policies, policy_ids))
+
+
+def _token(store: Store, watch: WatchSet, row: ACLToken | None) -> tuple[int, ACLToken | None]:
+    return _tokens_index(store, watch, [row] if row else []), row and with_names(store, row)
 
 
 def with_names(store: Store, token: ACLToken) -> ACLToken:
@@ -147,8 +166,8 @@ def with_names(store: Store, token: ACLToken) -> ACLToken:
     return replace(token, policies=policies, roles=roles)
 
 
-def _role_shown(store: Store, role: ACLRole | None) -> ACLRole | None:
-    return None if role is None else role_with_names(store, role)
+def _role(store: Store, watch: WatchSet, row: ACLRole | None) -> tuple[int, ACLRole | None]:
+    return _roles_index(store, watch, [row] if row else []), row and role_with_names(store, row)
 
 
 def role_with_names(store: Store, role: ACLRole) -> ACLRole:

@@ -9,19 +9,27 @@ from typing import TypeVar
 
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, protocol_of
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
-from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw
+from pyconsul_agent.state.store import ServiceRow, Store, Tables, node_prefix, raw
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceName, ServiceNode, Weights
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
-from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, SERVICE_DEFAULTS, TERMINATING_GATEWAY, WILDCARD
+from pyconsul_agent.structs.config_kinds import (
+    INGRESS_GATEWAY,
+    SERVICE_DEFAULTS,
+    TERMINATING_GATEWAY,
+    WILDCARD,
+    ConfigEntry,
+)
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.slices import Steps, mapped, selected
+from pyconsul_agent.structs.slices import Steps, mapped, selected, whole
 
 NODES = "nodes"
 SERVICES = "services"
 CHECKS = "checks"
 EXTINCTION = "service_last_extinction"
+UNLINKED = "pyconsul-last-unlinked"
+"""Index at which a gateway or a proxy last ceased to lead to a service."""
 INDEX = "index"
 
 ZERO_WEIGHTS = Weights()
@@ -99,27 +107,27 @@ def node_services(store: Store, watch: WatchSet, node: str) -> tuple[int, Node |
     """A node (by name, or by ID of which at least 2 characters are given uniquely) with its services by ID."""
     watch.row(NODES, fold(node))
     watch.prefix(SERVICES, node_prefix(node))
-    row = store.tables.nodes.get(fold(node)) or _node_by_id(store, watch, node)
+    row = store.tables.nodes.get(fold(node))
     if row is None:
-        return 0, None, []
-    services = [found.service for found in store.tables.services.scan(node_prefix(row.node))]
+        found = _nodes_by_id(store, watch, node)
+        if len(found) != 1:
+            return store.index(NODES) if found else 0, None, []
+        row = found[0]
+        watch.prefix(SERVICES, node_prefix(row.node))
+    services = [each.service for each in store.tables.services.scan(node_prefix(row.node))]
     return store.index(NODES, SERVICES), row, services
 
 
 ID_PREFIX_LENGTH_MIN = 2
 
 
-def _node_by_id(store: Store, watch: WatchSet, prefix: str) -> Node | None:
-    """The only node whose ID begins so, if that can be an ID at all."""
+def _nodes_by_id(store: Store, watch: WatchSet, prefix: str) -> list[Node]:
+    """The nodes whose ID begins so, if that can be an ID at all."""
     digits = prefix.replace("-", "")
     if len(prefix) < ID_PREFIX_LENGTH_MIN or len(digits) % 2 or not all(c in "0123456789abcdefABCDEF" for c in digits):
-        return None
-    found = [node for node in store.tables.nodes.rows.values() if node.id.lower().startswith(prefix.lower())]
-    if len(found) != 1:
-        return None
-    watch.row(NODES, fold(found[0].node))
-    watch.prefix(SERVICES, node_prefix(found[0].node))
-    return found[0]
+        return []
+    watch.table(NODES)
+    return [node for node in store.tables.nodes.rows.values() if node.id.lower().startswith(prefix.lower())]
 
 
 def instances(
@@ -127,19 +135,19 @@ def instances(
 ) -> Steps[tuple[int, list[ServiceRow]]]:
     """Instances of a service (over Connect: the proxies in front of it) and their index.
 
-    With instances that is `service.<name>` alone, the only thing watched; without, the index of the last extinction of
+    With instances that is `service.<name>` of each spelling; without, the index of the last extinction of
     any service, else `service.<name>` (over Connect, where instances without a proxy may be), else the highest of the
     tables `missing`. Letter case does not count.
     """
-    rows = yield from store.tables.services.lookup_in_steps("connect" if connect else "name", fold(name))
-    floor = 0
+    by, floor = "connect" if connect else "name", 0
+    watch.lookup(SERVICES, by, fold(name))
+    rows = yield from store.tables.services.lookup_in_steps(by, fold(name))
     if connect:
-        watch.lookup(SERVICES, "connect", fold(name))
         floor, gateways = behind_gateways(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
-    indexes = _service_indexes(rows) + [f"service.{hidden}" for hidden in store.hidden_services]
+    hidden = [each for each in store.hidden_services if connect or fold(each) == fold(name)]
+    indexes = _service_indexes(rows) + [f"service.{each}" for each in hidden]
     if not indexes:
-        watch.row(INDEX, raw(f"service.{name}"))
         own = _service_indexes(store.tables.services.lookup("name", fold(name)))
         return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []
     for entry in indexes:
@@ -153,7 +161,7 @@ def connect_index(store: Store, index: int) -> int:
     compat: Consul's stays or falls when a gateway is unlinked or the last proxy of one name goes. Its proxies learn of
     that from streams, ours from blocking queries.
     """
-    return max(index, store.index(GATEWAY_SERVICES, EXTINCTION))
+    return max(index, store.index(GATEWAY_SERVICES, EXTINCTION, UNLINKED))
 
 
 def _service_indexes(rows: Iterable[ServiceRow]) -> list[str]:
@@ -171,11 +179,7 @@ def behind_gateways(store: Store, watch: WatchSet, name: str, kind: str) -> tupl
     for mapping in store.tables.gateway_services.lookup("service", fold(name)):
         if mapping.gateway_kind != kind:
             continue
-        gateway = mapping.gateway.name
-        rows = store.tables.services.lookup("name", fold(gateway))
-        watch.lookup(SERVICES, "name", fold(gateway))
-        watch.row(INDEX, raw(f"service.{gateway}"))
-        own = store.index(f"service.{gateway}") if rows else store.index(EXTINCTION)
+        own, rows = whole(instances(store, watch, mapping.gateway.name, missing=()))
         index = max(index, mapping.modify_index, own)
         found += rows
     return index, found
@@ -185,6 +189,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     """The services behind a gateway; of all gateways if none is named. Wildcards stand for what they cover."""
     watch.table(GATEWAY_SERVICES)
     watch.table(CONFIG_ENTRIES)
+    watch.row(INDEX, raw(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
     index, found = store.index(GATEWAY_SERVICES), []
     for row in store.tables.gateway_services.scan(prefix):
@@ -204,9 +209,17 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
 
 def _is_destination(store: Store, name: str) -> bool:
     """Whether a service is known only by the addresses in its defaults."""
-    defaults = store.tables.config_entries.get(entry_key(SERVICE_DEFAULTS, name))
-    has_addresses = isinstance(defaults, ServiceConfigEntry) and defaults.destination is not None
-    return has_addresses and not store.tables.services.lookup("name", fold(name))
+    return has_destination(defaults_of(store.tables, name)) and not store.tables.services.lookup("name", fold(name))
+
+
+def defaults_of(tables: Tables, name: str) -> ConfigEntry | None:
+    """The service-defaults of a service."""
+    return tables.config_entries.get(entry_key(SERVICE_DEFAULTS, name))
+
+
+def has_destination(entry: ConfigEntry | None) -> bool:
+    """Whether these are service-defaults with addresses outside the catalog."""
+    return isinstance(entry, ServiceConfigEntry) and entry.destination is not None
 
 
 def instances_at(store: Store, watch: WatchSet, address: str) -> tuple[int, list[ServiceRow]]:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import gateway, virtual_ip
+from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
 from pyconsul_agent.state.discovery_chain import ChainEntries, Evaluation, compile_chain, is_http_like, key
 from pyconsul_agent.state.problems import several
 from pyconsul_agent.state.store import Store, Tables, Txn, unserved_parts
@@ -414,11 +415,14 @@ def discovery_chain(store: Store, watch: WatchSet, asked: Evaluation) -> tuple[i
     for row_key in looked_at:
         watch.row(CONFIG_ENTRIES, row_key)
     chain = compile_chain(asked, entries)
-    row = store.tables.virtual_ips.get(virtual_ip.row_key(asked.service)) if asked.later else None
+    index = store.index(CONFIG_ENTRIES, TRUST_DOMAIN)
+    if not asked.later:
+        return index, chain
+    assigned, row = virtual_ip.get(store, watch, asked.service)
     if row is not None:
         address = virtual_ip.address_of(store.tables, asked.service)
         chain = replace(chain, auto_virtual_ips=(address,), manual_virtual_ips=row.manual_ips or ())
-    return store.index(CONFIG_ENTRIES), chain
+    return max(index, assigned), chain
 
 
 def protocol_of(tables: Tables, service: str) -> str:

@@ -18,6 +18,8 @@ ROOTS = "connect-ca-roots"
 CONFIG = "connect-ca-config"
 BUILTIN = "connect-ca-builtin"
 SERIAL = "connect-ca-builtin-serial"
+TRUST_DOMAIN = "pyconsul-trust-domain"
+"""Index of the last change of the cluster's ID, which is a part of every name in a discovery chain."""
 
 
 def roots(store: Store, watch: WatchSet) -> tuple[int, list[CARoot]]:

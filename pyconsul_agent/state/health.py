@@ -7,7 +7,7 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 
-from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, behind_gateways, instances, on_nodes
+from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, UNLINKED, behind_gateways, instances, on_nodes
 from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw, service_key
 from pyconsul_agent.state.table import SEPARATOR, fold
 from pyconsul_agent.state.watch import WatchSet
@@ -52,9 +52,10 @@ def in_state(
 def _on_nodes(
     store: Store, watch: WatchSet, rows: list[HealthCheck], filters: Filters
 ) -> Steps[tuple[int, list[HealthCheck]]]:
-    if filters:
-        watch.table(NODES)
-    return store.index(CHECKS), (yield from on_nodes(store, rows, filters))
+    if not filters:
+        return store.index(CHECKS), rows
+    watch.table(NODES)
+    return store.index(CHECKS, NODES), (yield from on_nodes(store, rows, filters))
 
 
 def service_nodes_in_steps(
@@ -87,11 +88,9 @@ def gateway_nodes(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[
     """The same for gateways of any kind."""
     index, gateways = behind_gateways(store, watch, name, kind)
     found: list[CheckServiceNode] = []
-    for gateway in sorted({row.service.service for row in gateways}):
-        own, rows = service_nodes(store, watch, gateway)
-        index = max(index, own)
-        found += rows
-    return index, found
+    for gateway in sorted({row.service.service.lower() for row in gateways}):
+        found += service_nodes(store, watch, gateway)[1]
+    return max(index, store.index(UNLINKED)), found
 
 
 def with_checks(store: Store, row: ServiceRow) -> CheckServiceNode:

@@ -35,6 +35,8 @@ INTENTIONS = "connect-intentions"
 FORMAT = "intention-format"
 CONFIG_FORMAT = "config-entry"
 SYSTEM_METADATA = "system-metadata"
+MOVED = "pyconsul-intentions-moved"
+"""Index at which intentions began to be read from the other table, unless both were never written."""
 DISABLED = "Legacy intention modifications are disabled after the config entry migration."
 
 
@@ -63,9 +65,9 @@ def index_of_all(store: Store, watch: WatchSet) -> int:
     watch.row(SYSTEM_METADATA, fold(FORMAT))
     if not in_config_entries(store.tables):
         watch.table(INTENTIONS)
-        return max(1, store.index(INTENTIONS))
+        return max(1, store.index(INTENTIONS, MOVED))
     watch.prefix(config_entry.CONFIG_ENTRIES, config_entry.entry_key(SERVICE_INTENTIONS, ""))
-    return store.index(config_entry.CONFIG_ENTRIES)
+    return store.index(config_entry.CONFIG_ENTRIES, MOVED)
 
 
 def _all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:

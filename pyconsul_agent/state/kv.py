@@ -16,6 +16,8 @@ from pyconsul_agent.structs.slices import LARGE, Steps, in_slices, mapped
 
 KVS = "kvs"
 TOMBSTONES = "tombstones"
+TREE_DELETED = "pyconsul-kvs-tree-deleted"
+"""Index of the last deletion of a tree that had tombstones in it. Those alone would date an emptied part too early."""
 
 
 # --- reads ----------------------------------------------------------------------------------------------------
@@ -37,6 +39,8 @@ def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int
         return whole, rows
     stones = yield from store.tables.tombstones.scan_in_steps(prefix)
     index = max([row.modify_index for row in rows] + [stone.index for stone in stones], default=0)
+    if stones and not rows:
+        index = max(index, store.index(TREE_DELETED))
     return index or whole, rows
 
 
@@ -173,6 +177,8 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
     if not txn.tables.kvs.has_prefix(prefix):
         return
     txn.delete_prefix(txn.tables.kvs, prefix)
+    if txn.tables.tombstones.count(prefix) > (prefix in txn.tables.tombstones.rows):
+        txn.set_index(TREE_DELETED)  # compat: in Consul the index of a list inside the tree falls
     if prefix:
         _bury(txn, prefix)
     txn.set_index(KVS)

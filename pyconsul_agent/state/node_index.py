@@ -24,6 +24,11 @@ def service_deleted(txn: Txn, node: str) -> None:
 def node_deleted(txn: Txn, node: str) -> None:
     """A node has gone, after its services."""
     txn.delete_index(PREFIX + node.lower())
+    id_lost(txn)
+
+
+def id_lost(txn: Txn) -> None:
+    """No node is found any more by an ID that one had."""
     if enabled_at(txn.tables, NODE_INDEXES):
         txn.set_index(EXTINCTION)
 

@@ -181,7 +181,7 @@ def put_check(txn: Txn, check: HealthCheck) -> None:
     existing = txn.tables.checks.get(key)
     changed = existing is None or not same_check(existing, row)
     if changed:
-        _touch_check_services(txn, row, service)
+        touch_check_services(txn, row, service)
     if row.status == CRITICAL:
         _end_sessions(txn, key)
     if changed:
@@ -190,7 +190,8 @@ def put_check(txn: Txn, check: HealthCheck) -> None:
         txn.set_index(CHECKS)
 
 
-def _touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | None) -> None:
+def touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | None) -> None:
+    """Raise the indexes of the services for whose health a check counts. `service` is the instance that it names."""
     if service is not None:
         txn.raise_index(service_index(service.service.service), kind_index(service.service.kind))
     elif not check.service_id:
@@ -226,7 +227,7 @@ def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
             check_key(check.node, check.check_id),
             f"Session '{session.id}' {'exists' if lives else 'has ended'}",
         )
-        _touch_check_services(txn, check, txn.tables.services.get(service_key(check.node, check.service_id)))
+        touch_check_services(txn, check, txn.tables.services.get(service_key(check.node, check.service_id)))
         txn.put(txn.tables.checks, key, replace(check, status=status, output=output, modify_index=txn.index))
         txn.set_index(CHECKS)
         if not lives:
@@ -296,7 +297,7 @@ def delete_check(txn: Txn, node: str, check_id: str) -> None:
         return
     if row.service_id:
         service = txn.tables.services.get(service_key(node, row.service_id))
-        _touch_check_services(txn, row, service)
+        touch_check_services(txn, row, service)
     else:
         _touch_services_of(txn, row.node)
         txn.raise_index(SERVICES)

@@ -470,6 +470,10 @@ class Txn:
             for key in table.keys(prefix):
                 self.delete(table, key)
 
+    def replaced(self) -> list[Replaced]:
+        """The writes so far, but for deletions in bulk."""
+        return self._undo.copy()
+
     def set_index(self, name: str, value: int | None = None) -> None:
         """Set an entry of the index table, to this transaction's index unless told otherwise."""
         key = name.encode("utf-8", "surrogateescape")
@@ -478,7 +482,7 @@ class Txn:
     def raise_index(self, *names: str) -> None:
         """Entries of the index table become this transaction's index unless they are higher."""
         for name in names:
-            if self.store.index(name) < self.index:
+            if self.tables.index.rows.get(raw(name), 0) < self.index:
                 self.set_index(name)
 
     def delete_index(self, name: str) -> None:

@@ -38,7 +38,7 @@ class Mesh:
         self._default_allow = default_allow
         for table in TABLES:
             watch.table(table)
-        self.index = store.index(*TABLES)
+        self.index = store.index(*TABLES, intention.MOVED)
         self._intentions = {
             (row.source_name.lower(), row.destination_name.lower()): row
             for row in enforced(intention.list_all(store, watch)[1])

@@ -8,9 +8,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state.store import ServiceRow, Tables, Txn, kind_index, service_index, service_key
+from pyconsul_agent.state.store import ServiceRow, Store, Tables, Txn, kind_index, service_index, service_key
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join
+from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, ServiceName
 from pyconsul_agent.structs.config_entry import TerminatingGatewayConfigEntry
@@ -48,6 +49,13 @@ def address_of(tables: Tables, name: str, peer: str = "") -> str:
     """The virtual IP of a service; empty if it has none."""
     row = tables.virtual_ips.get(row_key(name, peer))
     return "" if row is None else ".".join(map(str, (NETWORK | _offset(row.ip)).to_bytes(4)))
+
+
+def get(store: Store, watch: WatchSet, name: str) -> tuple[int, ServiceVirtualIP | None]:
+    """The addresses of a service and their ModifyIndex, or (index of the table, None)."""
+    watch.row(TABLE, row_key(name))
+    row = store.tables.virtual_ips.get(row_key(name))
+    return store.index(TABLE) if row is None else row.modify_index, row
 
 
 def _offset(ip: bytes) -> int:

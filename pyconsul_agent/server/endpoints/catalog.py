@@ -284,7 +284,10 @@ class Catalog(StoreFamily):
         index, node, services = catalog.node_services(store, watch, request.node)
         # compat: 1.10 lets the watcher of a deleted node sleep on; here it is woken whichever version is presented.
         if self._gate.presented.node_indexes or (node is None and request.min_query_index):
-            index = node_index.index_of(store, node, services, request.min_query_index) or index
+            own = node_index.index_of(store, node, services, request.min_query_index)
+            index = max(own, index) if node is None else own or index
+        if node is not None and fold(node.node) != fold(request.node):  # by ID, since another one has gone
+            index = max(index, store.index(node_index.EXTINCTION))
         return index, node, services
 
     @serves(methods.CATALOG_VIRTUAL_IP)

@@ -1,0 +1,133 @@
+"""Indexes that follow from the rows that a command has replaced (docs/protocol/rpc.md#indexes).
+
+A write raises the indexes of the row that it stores. The rules here raise those of the answers that the former row has
+left, so that every answer that changes gets a higher index. They write only to the index table.
+
+compat: Consul leaves these indexes as they are, and its blocking queries sleep on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from pyconsul_agent.state import catalog, connect_ca, intention, node_index, registration
+from pyconsul_agent.state.config_entry import CONFIG_ENTRIES
+from pyconsul_agent.state.coordinate import COORDINATES
+from pyconsul_agent.state.gateway import GATEWAY_SERVICES
+from pyconsul_agent.state.store import ServiceRow, Txn, connect_names, kind_index, service_index, service_key
+from pyconsul_agent.state.system import SYSTEM_METADATA
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.catalog import GatewayService, Node
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, ConfigEntry, name_of
+from pyconsul_agent.structs.coordinate import Coordinate
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.system import SystemMetadataEntry
+
+if TYPE_CHECKING:
+    from pyconsul_agent.structs.connect_ca import CAConfiguration
+
+
+def raise_outdated(txn: Txn) -> None:
+    """Apply the rules to all that a transaction has written, just before it commits."""
+    for table, key, old in txn.replaced():
+        if (rule := _RULES.get(table.name)) is not None:
+            rule(txn, old, table.get(key))
+
+
+def _node(txn: Txn, old: Node | None, new: Node | None) -> None:
+    if old is not None and new is not None and old.id and old.id != new.id:
+        node_index.id_lost(txn)
+
+
+def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
+    txn.raise_index(catalog.SERVICES)
+    if new is not None and (old is None or old.service.service != new.service.service):
+        _registered_or_not(txn, new.service.service)
+    if old is None:
+        return
+    is_renamed = new is None or new.service.service != old.service.service
+    if is_renamed:
+        _name_left(txn, old.service.service)
+        _registered_or_not(txn, old.service.service)
+    if is_renamed and new is not None:  # it has gone for those who may not read the new name
+        node_index.service_deleted(txn, new.node)
+    if new is None or new.service.kind != old.service.kind:
+        txn.raise_index(kind_index(old.service.kind))
+    for destination in connect_names(old):
+        if is_renamed or new is None or destination not in connect_names(new):
+            _destination_left(txn, destination)
+
+
+def _name_left(txn: Txn, name: str) -> None:
+    """A read takes the indexes of the spellings that are left, and that of the last extinction if none is."""
+    other = txn.tables.services.first("name", fold(name))
+    if other is None:
+        txn.delete_index(service_index(name))
+        txn.raise_index(catalog.EXTINCTION)
+    else:
+        txn.raise_index(service_index(name), service_index(other.service.service))
+
+
+def _destination_left(txn: Txn, destination: bytes) -> None:
+    """The proxies that are left may have other names, whose indexes say nothing of this one."""
+    other = txn.tables.services.first("connect", destination)
+    own = () if other is None else (service_index(other.service.service),)
+    if txn.store.index(catalog.EXTINCTION, *own) < txn.index:
+        txn.raise_index(catalog.UNLINKED)
+
+
+def _registered_or_not(txn: Txn, name: str) -> None:
+    """A terminating gateway shows a service as a destination only while it has no instance."""
+    if _is_terminated(txn, name) and catalog.has_destination(catalog.defaults_of(txn.tables, name)):
+        txn.raise_index(GATEWAY_SERVICES)
+
+
+def _is_terminated(txn: Txn, name: str) -> bool:
+    mappings = txn.tables.gateway_services.lookup("service", fold(name))
+    return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
+
+
+def _check(txn: Txn, old: HealthCheck | None, new: HealthCheck | None) -> None:
+    txn.raise_index(catalog.CHECKS)
+    if old is not None and (new is None or old.service_id != new.service_id):
+        instance = txn.tables.services.get(service_key(old.node, old.service_id)) if old.service_id else None
+        registration.touch_check_services(txn, old, instance)
+
+
+def _coordinate(txn: Txn, old: Coordinate | None, new: Coordinate | None) -> None:
+    txn.raise_index(COORDINATES)
+
+
+def _mapping(txn: Txn, old: GatewayService | None, new: GatewayService | None) -> None:
+    if old is not None and new is None:
+        txn.raise_index(catalog.UNLINKED)
+
+
+def _entry(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
+    if old is not None and catalog.has_destination(old) and _is_terminated(txn, name_of(old)):
+        txn.raise_index(GATEWAY_SERVICES)
+
+
+def _metadata(txn: Txn, old: SystemMetadataEntry | None, new: SystemMetadataEntry | None) -> None:
+    row, was_written = old or new, txn.store.index(intention.INTENTIONS, CONFIG_ENTRIES) > 0
+    if row is not None and fold(row.key) == fold(intention.FORMAT) and was_written:
+        txn.raise_index(intention.MOVED)
+
+
+def _authority(txn: Txn, old: CAConfiguration | None, new: CAConfiguration | None) -> None:
+    if old is not None and new is not None and old.cluster_id != new.cluster_id:
+        txn.raise_index(connect_ca.TRUST_DOMAIN)
+
+
+_RULES: dict[str, Callable[[Txn, Any, Any], None]] = {
+    catalog.NODES: _node,
+    catalog.SERVICES: _instance,
+    catalog.CHECKS: _check,
+    COORDINATES: _coordinate,
+    GATEWAY_SERVICES: _mapping,
+    CONFIG_ENTRIES: _entry,
+    SYSTEM_METADATA: _metadata,
+    connect_ca.CONFIG: _authority,
+}
+"""By table. Each gets a row that was replaced and the one that is there in the end; None for no row."""

@@ -1,0 +1,283 @@
+"""Under random writes, an answer that changes wakes its watcher, and its index is above that of all earlier answers."""
+
+from dataclasses import replace
+from itertools import product
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.policies import Authorizers, PolicyText
+from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.agent.health_view import HealthView
+from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.fsm.apply import Defect
+from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.server import methods
+from pyconsul_agent.server.acl.enabled import enabled
+from pyconsul_agent.server.feeds import Feed, Reader
+from pyconsul_agent.state import system
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.raft import LogEntry
+from pyconsul_agent.structs.requests import QueryMeta, ServiceSpecificRequest
+from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.version import PRESENTABLE, REFERENCE
+from pyconsul_agent.wire.msgpack import decode, pack
+from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
+from tests.unit.server.random_writes import IDS, Writes
+
+SEEDS = 3
+LATER = max(PRESENTABLE.values(), key=lambda each: each.node_indexes)
+LIMITED = Authorizers(default_allow=True).of(
+    [PolicyText('node "n2" { policy = "deny" } service "q" { policy = "deny" } key "a/b/c" { policy = "deny" }')]
+)
+
+
+def variants(field, values, *options):
+    return [{field: value} | option for value, option in product(values, ({}, *options))]
+
+
+RACK, MERGED, CONNECT = {"NodeMetaFilters": {"rack": "1"}}, {"MergeCentralConfig": True}, {"Connect": True}
+TAGGED = {"TagFilter": True, "ServiceTags": ["v1"]}
+OF_SERVICE = variants("ServiceName", ["web"], RACK, TAGGED, CONNECT, CONNECT | MERGED) + variants(
+    "ServiceName", ["DB", "p"]
+)
+OF_NODE = variants("Node", ["n1", "ab", IDS[2]])
+OF_GATEWAY = variants("ServiceName", ["gate", "door"])
+MATCH = [{"Match": {"Type": side, "Entries": [{"Name": "web"}]}} for side in ("source", "destination")]
+ALL = [{}]
+
+CATALOG = {
+    "Catalog.ListNodes": [{}, RACK],
+    "Catalog.ListServices": [{}, RACK, {"Filter": "NodeMeta.rack == 1"}],
+    "Catalog.NodeServices": OF_NODE,
+    "Catalog.NodeServiceList": variants("Node", ["n1"], MERGED),
+    "Catalog.ServiceList": ALL,
+    "Catalog.ServiceNodes": [*OF_SERVICE, {"ServiceAddress": "10.0.0.2"}],
+    "Coordinate.ListNodes": ALL,
+    "Coordinate.Node": OF_NODE[:1],
+    "Health.ChecksInState": variants("State", ["any", "critical"], RACK),
+    "Health.NodeChecks": OF_NODE[:1],
+    "Health.ServiceChecks": variants("ServiceName", ["web"], RACK),
+    "Health.ServiceNodes": [*OF_SERVICE, {"ServiceName": "web", "HealthFilterType": 2}],
+    "Internal.NodeDump": ALL,
+    "Internal.NodeInfo": OF_NODE[:1],
+    "Internal.ServiceDump": [{}, *({"UseServiceKind": True, "ServiceKind": kind} for kind in ("", "connect-proxy"))],
+    "Operator.Usage": ALL,
+}
+MESH = {
+    "Catalog.GatewayServices": OF_GATEWAY,
+    "Catalog.NodeServiceList": variants("Node", ["n1"], MERGED),
+    "Catalog.ServiceNodes": variants("ServiceName", ["web", "gate"], CONNECT | MERGED),
+    "ConfigEntry.Get": [{"Kind": "service-defaults", "Name": "web"}],
+    "ConfigEntry.List": [{"Kind": "service-defaults"}],
+    "ConfigEntry.ListAll": ALL,
+    "ConfigEntry.ResolveServiceConfig": [{"Name": "web", "Upstreams": ["db"]}],
+    "ConnectCA.Roots": ALL,
+    "DiscoveryChain.Get": variants("Name", ["web", "db"], {"EvaluateInPartition": "default"}),
+    "FederationState.Get": [{"Datacenter": "dc2"}],
+    "FederationState.List": ALL,
+    "FederationState.ListMeshGateways": ALL,
+    "Health.ServiceNodes": variants("ServiceName", ["web", "db"], CONNECT, CONNECT | MERGED, {"Ingress": True}),
+    "Intention.Get": [{"Exact": {"SourceName": "db", "DestinationName": "web"}}, {"IntentionID": IDS[0]}],
+    "Intention.List": ALL,
+    "Intention.Match": MATCH,
+    "Internal.GatewayIntentions": [{"Match": {"Entries": [{"Name": "gate"}]}}],
+    "Internal.GatewayServiceDump": OF_GATEWAY,
+    "Internal.IntentionUpstreams": [{"ServiceName": "db"}],
+    "Internal.IntentionUpstreamsDestination": [{"ServiceName": "db"}],
+    "Internal.PeeredUpstreams": ALL,
+    "Internal.ServiceDump": [{"UseServiceKind": True, "ServiceKind": "terminating-gateway"}],
+    "Internal.ServiceGateways": [{"ServiceName": "web", "ServiceKind": "terminating-gateway"}],
+    "Internal.ServiceTopology": [{"ServiceName": "web"}, {"ServiceName": "door", "ServiceKind": "ingress-gateway"}],
+}
+KEYS = {
+    "KVS.Get": variants("Key", ["a", "a/b/d"]),
+    "KVS.List": variants("Key", ["", "a", "a/b", "a/b/"]),
+    "KVS.ListKeys": variants("Prefix", ["", "a/", "a/b/"], {"Seperator": "/"}),
+    "KVS.Page": variants("Prefix", ["a/"], {"Limit": 1}),
+    "PreparedQuery.Get": [{"QueryID": IDS[0]}],
+    "PreparedQuery.List": ALL,
+    "Session.Get": [{"SessionID": IDS[0]}],
+    "Session.List": ALL,
+    "Session.NodeSessions": OF_NODE[:1],
+    "Health.ChecksInState": [{"State": "passing"}],
+}
+ACLS = {
+    "ACL.AuthMethodList": ALL,
+    "ACL.AuthMethodRead": [{"AuthMethodName": "m"}],
+    "ACL.BindingRuleList": [{}, {"AuthMethod": "m"}],
+    "ACL.BindingRuleRead": [{"BindingRuleID": IDS[0]}],
+    "ACL.Get": [{"ACL": IDS[2]}],
+    "ACL.List": ALL,
+    "ACL.PolicyBatchRead": [{"PolicyIDs": IDS[:2]}],
+    "ACL.PolicyList": ALL,
+    "ACL.PolicyRead": [{"PolicyID": IDS[0]}, {"PolicyName": "p"}],
+    "ACL.RoleBatchRead": [{"RoleIDs": IDS[:2]}],
+    "ACL.RoleList": [{}, {"Policy": IDS[0]}],
+    "ACL.RoleRead": [{"RoleID": IDS[0]}, {"RoleName": "p"}],
+    "ACL.TokenBatchRead": [{"AccessorIDs": IDS[:2]}],
+    "ACL.TokenList": [{}, {"Policy": IDS[0]}],
+    "ACL.TokenRead": [
+        {"TokenID": IDS[0], "TokenIDType": "secret"},
+        *variants("TokenID", IDS[:1], {"TokenIDType": "accessor", "Expanded": True}),
+    ],
+}
+REGISTRATIONS = ("node", "service", "service", "service", "check", "check", "deregister", "transaction")
+WALKS = {
+    "catalog": (CATALOG, (*REGISTRATIONS, "coordinate")),
+    "mesh": (
+        MESH,
+        (*REGISTRATIONS, *("gateway", "entry") * 3, "intention", "manual_ips", "authority", "imported", "federation"),
+    ),
+    "keys": (KEYS, (*["key"] * 8, "node", "check", "deregister", "transaction", "session", "session", "query", "reap")),
+    "acls": (ACLS, ("token", "policy", "role", "login")),
+}
+
+NEVER_WAIT = {
+    "ACL.Authorize", "ACL.GetPolicy", "ACL.PolicyResolve", "ACL.ReplicationStatus", "ACL.RoleResolve",
+    "Catalog.ListDatacenters", "Catalog.VirtualIPForService", "ConnectCA.ConfigurationGet", "Intention.Check",
+    "Internal.CatalogOverview", "Internal.EventFire", "Internal.MetricsHistory", "Operator.AutopilotGetConfiguration",
+    "Operator.AutopilotState", "Operator.RaftGetConfiguration", "Operator.ServerHealth", "PreparedQuery.Execute",
+    "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers", "Txn.Read",
+}  # fmt: skip
+NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer", "Peering.Imported"}
+TESTED_ELSEWHERE = {"History.Changes", "Peering.List", "Peering.TrustBundles"}
+"""The journal has its own checker; peerings come from recorded logs."""
+
+
+class Probe:
+    """Stands for `Blocking`: runs a query once, and keeps what it looked at."""
+
+    watch = None
+
+    async def run(self, options, query, found=None):
+        self.watch = WatchSet()
+        reply = query(self.watch)
+        return reply if isinstance(reply, QueryMeta) else whole(reply)
+
+
+class Server:
+    """A state machine and all endpoints, without their guard."""
+
+    def __init__(self, monkeypatch, presented=REFERENCE):
+        self.store, self.probe, self.index = Store(), Probe(), 1
+        self.machine = StateMachine(self.store, lambda: 0.0)
+        core = MagicMock(store=self.store)
+        core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")
+        core.env.clock.wall_ns = lambda: 0
+        monkeypatch.setattr(methods, "Blocking", lambda *parts, **options: self.probe)
+        monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda ca=AsyncMock(): ca))
+        access = enabled(core, MagicMock(), MagicMock(), ACLSettings())
+        access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE))
+        offered = methods.offered(core, *[MagicMock() for _ in range(6)], access)
+        self.endpoints = {each.method.name: each for each in offered.endpoints}
+        self.apply(CommandType.CONNECT_CA, {"Op": "set-config", "Config": {"ClusterID": IDS[0]}})
+        self.apply(CommandType.INTENTION, {"Op": "create", "Intention": {"ID": IDS[0]}})
+        if presented.node_indexes:
+            self.apply(CommandType.SYSTEM_METADATA, {"Op": system.NODE_INDEXES})
+            for key in (system.VIRTUAL_IPS, system.GATEWAY_VIRTUAL_IPS):
+                self.apply(CommandType.SYSTEM_METADATA, {"Op": "upsert", "Entry": {"Key": key, "Value": "true"}})
+
+    def apply(self, kind, request):
+        return self.commit(bytes([kind]) + pack(request))
+
+    def commit(self, command):
+        """What the command has touched."""
+        self.index += 1
+        with self.store.watchers.journal() as commits:
+            result = self.machine.apply(LogEntry(index=self.index, type=0, data=command))
+        assert not isinstance(result, DecodeError | Defect)
+        return commits
+
+
+class Watcher:
+    """Asks again after every commit, with the index that it has."""
+
+    def __init__(self, server, name, fields, rights):
+        self.name, self._fields, self._server = name, fields, server
+        endpoint = server.endpoints[name]
+        self._request, self._run = decode(endpoint.method.request, pack(fields)), endpoint.run
+        self._who = {"who": ResolvedToken(rights)} if endpoint.judges else {}
+        self._answer = self._watch = None
+        self.index = self.highest = self.outdated = 0
+        """The index of its answer, the highest so far, and the highest of another answer."""
+        self.changes = 0
+
+    async def look(self, commits):
+        """What is wrong after these commits."""
+        try:
+            reply = await self._run(replace(self._request, min_query_index=self.index), **self._who)
+            answer, self.index = replace(reply, index=0, results_filtered_by_acls=False), max(1, reply.index)
+        except RPCError as error:
+            answer = str(error)
+        wrong = []
+        if self._answer is not None and answer != self._answer:
+            self.changes, self.outdated = self.changes + 1, self.highest
+            if not isinstance(self._answer, str) and not any(each.meets(self._watch) for each in commits):
+                wrong.append("sleeps")
+        if not isinstance(answer, str) and self.index <= self.outdated:
+            wrong.append("has an old index")
+            self.outdated = 0
+        self._answer, self._watch, self.highest = answer, self._server.probe.watch, max(self.highest, self.index)
+        return [f"{self.name} {self._fields} {each}" for each in wrong]
+
+
+def test_every_read_is_watched_here_or_named_as_an_exception(monkeypatch):
+    reads = {name for name, each in Server(monkeypatch).endpoints.items() if each.method.is_read}
+    assert reads == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *TESTED_ELSEWHERE}
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("walk", WALKS)
+async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, seed, monkeypatch):
+    presented, rights = [(LATER, MANAGE), (REFERENCE, MANAGE), (LATER, LIMITED)][seed % 3]
+    server, (reads, families) = Server(monkeypatch, presented), WALKS[walk]
+    watchers = [Watcher(server, name, fields, rights) for name, asked in reads.items() for fields in asked]
+    writes, commits, wrong = Writes(seed, server.store), [], {}
+    for _ in range(400):
+        for watcher in watchers:
+            for each in await watcher.look(commits):
+                wrong.setdefault(each, server.index)
+        commits = server.commit(command := writes.any_of(families))
+        if command[0] == CommandType.TOMBSTONE:  # the index of a deletion is kept only as long as its tombstone
+            for watcher in watchers:
+                watcher.highest = watcher.outdated = 0
+    assert not wrong, "\n".join(f"{what} at {index}" for what, index in wrong.items())
+    if seed == 0:
+        assert {watcher.name for watcher in watchers if watcher.changes} == set(reads)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("connect", [False, True])
+async def test_a_subscriber_gets_every_change_with_a_higher_index(connect, seed, monkeypatch):
+    rights = LIMITED if seed % 2 else MANAGE
+    server, request = Server(monkeypatch, LATER), ServiceSpecificRequest(service_name="web", connect=connect)
+
+    def subscribed():
+        view = HealthView(request)
+        feed = Feed(server.store, view.question.topic, "web", rights, lambda: 1 << 20)
+        index, events = whole(feed.snapshot())
+        for event in (*events, encode_end_of_snapshot(index)):
+            view.apply(EVENT.decode(event))
+        return view, feed
+
+    (view, feed), writes, highest = subscribed(), Writes(seed, server.store), 0
+    reader = Reader(feed)
+    for _ in range(500):
+        before = view.reply().nodes
+        server.commit(writes.any_of((*REGISTRATIONS, "gateway")))
+        feed.refresh()
+        for event in reader.take():
+            view.apply(EVENT.decode(event))
+        newcomer, other = subscribed()
+        other.close()
+        assert view.reply().nodes == newcomer.reply().nodes, server.index
+        if view.reply().nodes != before:
+            assert min(view.index, newcomer.index) > highest, server.index
+        highest = max(highest, view.index, newcomer.index)
+    assert feed.end > 20
+    feed.close()
