@@ -14,6 +14,7 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.pacing import WakeQueue, paced
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.server.consistency import Consistency
+from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, fill, seconds
@@ -91,12 +92,20 @@ class Blocking:
     """Runs reads against the local store, and fills in what every reply tells.
 
     Whether this server may answer was settled before (`server/consistency.py`); here only the reads that have waited
-    are proven anew.
+    are proven anew. `basis` tells what the rights of a secret follow from: a wait ends when that has changed, so
+    that the guard judges its caller again.
     """
 
     def __init__(
-        self, store: Store, consistency: Consistency, draw: random.Random, *, waits: Waits = USUAL_WAITS
+        self,
+        store: Store,
+        consistency: Consistency,
+        draw: random.Random,
+        *,
+        waits: Waits = USUAL_WAITS,
+        basis: Callable[[str], RightsBasis] = no_basis,
     ) -> None:
+        self._basis = basis
         self._store = store
         self._consistency = consistency
         self._leadership = consistency.leadership
@@ -126,15 +135,17 @@ class Blocking:
             return self.finish(reply if isinstance(reply, QueryMeta) else await paced(reply))
         threshold = Threshold(options.min_query_index)
         deadline = self.deadline(options)
-        waits = True
+        waits, basis = True, self._basis(options.token)
         while True:
             generation = self._store.generation
             watch, is_outdated = WatchSet(), False
             reply = query(watch)
             if not isinstance(reply, QueryMeta):
                 reply, is_outdated = await self._in_slices(reply, watch)
-            if threshold.passed(max(1, reply.index), found(reply)) or not waits:
+            if threshold.passed(max(1, reply.index), found(reply)) or not waits or self._basis(options.token) != basis:
                 return self.finish(reply)
+            if basis.watch is not None:
+                watch.include(basis.watch)
             sleeper = _Sleeper(self._wakes)
             token = self._store.watchers.register(watch, sleeper)
             if token is None:

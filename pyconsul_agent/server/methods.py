@@ -76,7 +76,8 @@ def offered(
     )  # fmt: skip
     own, now = config.datacenter, env.clock.monotonic
     near, gate = Near(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
-    blocking = Blocking(store, consistency, env.random, waits=Waits(config.query_default_s, config.query_max_s))
+    waits = Waits(config.query_default_s, config.query_max_s)
+    blocking = Blocking(store, consistency, env.random, waits=waits, basis=access.basis)
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
     families: Sequence[Family] = (

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import NoReturn
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.resolved import RightEnded, TokenResolver
+from pyconsul_agent.acl.resolved import RightEnded, TokenResolver, effective_secret
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
@@ -20,6 +20,7 @@ from pyconsul_agent.fsm.kept.imported import has_service
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.dispatch import RESTORING
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds
+from pyconsul_agent.state.rights import basis_of
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
@@ -103,11 +104,12 @@ class Subscriptions:
         raise GRPCError(Status.ABORTED, CLOSED)
 
     async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
-        if request.index == 0 or not reader.resume(request.index):
+        changed_at = basis_of(self._store, effective_secret(request.token)).changed_at  # older views had other rights
+        if request.index < max(1, changed_at) or not reader.resume(request.index):
             index, messages = await paced(feed.snapshot())
             if request.index:
                 messages.insert(0, encode_new_snapshot())
-            await _send_all([*messages, encode_end_of_snapshot(index)], send)
+            await _send_all([*messages, encode_end_of_snapshot(max(index, changed_at))], send)
         while True:
             await _send_all(reader.take(), send)
             # compat: who may see more or less than before, or nothing, is to begin again.

@@ -57,6 +57,11 @@ class WatchSet:
         """The read depends on the whole table."""
         self.prefixes.add((table, b""))
 
+    def include(self, other: WatchSet) -> None:
+        """The read depends on all that another one does."""
+        self.rows |= other.rows
+        self.prefixes |= other.prefixes
+
 
 @dataclass(slots=True)
 class Changes:

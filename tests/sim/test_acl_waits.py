@@ -89,6 +89,60 @@ def test_waits_and_streams_end_with_their_token(end, at_client):
     simulate(scenario)
 
 
+LISTS = ("catalog/services?", "catalog/service/web?", "health/service/web?", "kv/?recurse&", "kv/?keys&")
+NODES = rule("node_prefix", "", "read") + rule("key", "other", "read")
+WEB = rule("service", "web", "read") + rule("key", "web", "read")
+
+
+@pytest.mark.parametrize("at_client", [False, True])
+@pytest.mark.parametrize("through", ["policy", "role", "token"])
+def test_a_list_is_answered_with_a_higher_index_when_its_token_gains_or_loses_rows(through, at_client):
+    async def scenario(site):
+        server = await site.server()
+        api = await site.client(server, acl=TTLS) if at_client else server
+        await server.ok("PUT /v1/catalog/register", {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": "web"}})
+        for key in ("web", "other"):
+            await server.ok(f"PUT /v1/kv/{key}", "1")
+        await server.ok("PUT /v1/acl/policy", {"Name": "more", "Rules": WEB})
+        role = await server.ok("PUT /v1/acl/role", {"Name": "role"})
+        secret = await server.token(NODES, Roles=[{"Name": "role"}])
+        token = await server.ok("GET /v1/acl/token/self", token=secret)
+
+        async def grant(more):
+            links = [{"Name": "more"}] * more
+            if through == "policy":
+                await server.change(secret, NODES + WEB * more)
+            elif through == "role":
+                await server.ok(f"PUT /v1/acl/role/{role['ID']}", role | {"Policies": links})
+            else:
+                changed = token | {"Policies": token["Policies"] + links}
+                await server.ok(f"PUT /v1/acl/token/{token['AccessorID']}", changed)
+
+        def waiting(indexes):
+            lines = [f"GET /v1/{path}wait=5m&index={index}" for path, index in zip(LISTS, indexes, strict=True)]
+            return [asyncio.create_task(api.ask(line, token=secret, timeout_s=400)) for line in lines]
+
+        await asyncio.sleep(5)
+        answers = [await api.ask(f"GET /v1/{path}", token=secret) for path in LISTS]
+        for more in (True, False):
+            seen = [int(answer.headers["x-consul-index"]) for answer in answers]
+            blocked = waiting(seen)
+            await asyncio.sleep(1)
+            await server.token(WEB)
+            await asyncio.sleep(5)
+            assert not any(task.done() for task in blocked)
+            await grant(more)
+            await asyncio.sleep(5)
+            blocked += waiting(seen)  # those who come only after the change
+            await asyncio.sleep(1)
+            answers = [task.result() for task in blocked]
+            assert [b"web" in answer.body for answer in answers] == [more] * len(blocked)
+            assert all(int(each.headers["x-consul-index"]) > old for each, old in zip(answers, seen * 2, strict=True))
+            answers = answers[len(LISTS) :]
+
+    simulate(scenario)
+
+
 def test_streams_outlive_a_change_that_leaves_their_right_and_carry_nothing_after_its_end():
     async def scenario(site):
         server = await site.server(**ON)

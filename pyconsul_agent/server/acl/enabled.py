@@ -56,6 +56,7 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
         tokens,
         refused=refused,
         is_local=tokens.is_local,
+        basis=tokens.basis,
         key_list_policy=settings.key_list_policy,
         tells_filtered=config.presented.filtered_header,
         names_permissions=config.presented.names_permissions,
@@ -85,6 +86,7 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
 
     return AccessControl(
         tokens=tokens,
+        basis=tokens.basis,
         guard=guard,
         abroad=guard.abroad,
         admit=guard.admit,

@@ -19,12 +19,18 @@ from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.server.seams import Endpoint, Run
+from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
 
 Refused = Callable[[str, str], None]
 """Hears of refusals: the method, and the accessor of the token (empty: there is none)."""
+
+_FILTERED_WITHOUT_VIEW = frozenset(
+    {"ACL.TokenBatchRead", "ACL.TokenList", "KVS.ListKeys", "KVS.Page", "PreparedQuery.Get"}
+)
+"""Blocking reads that show more or less by the caller's rights, besides those that declare a view."""
 
 
 class Guard:
@@ -40,12 +46,14 @@ class Guard:
         names_permissions: bool = False,
         methods: Mapping[str, Access] = METHODS,
         is_local: Callable[[str], bool] = lambda secret: False,
+        basis: Callable[[str], RightsBasis] = no_basis,
     ) -> None:
         """`key_list_policy`: listing keys takes a permission of its own (`acl.enable_key_list_policy`).
 
         `tells_filtered`: replies say whether rows were left out. `is_local` knows the secrets of local tokens.
-        `names_permissions`: refusals say what is missing.
+        `names_permissions`: refusals say what is missing. `basis` dates the last change of a secret's rights.
         """
+        self._basis = basis
         self._is_local = is_local
         self._tells_filtered = tells_filtered
         self._names_permissions = names_permissions
@@ -64,6 +72,7 @@ class Guard:
         if not access.looks_at_token:
             return run
         tokens, judges, hide = self._tokens, endpoint.judges, access.filter
+        basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else no_basis
 
         async def guarded(request: Any) -> Any:
             who = None
@@ -72,6 +81,10 @@ class Guard:
                 rights = who.authorizer
                 if not enforce(access, rights, request):
                     return method.reply()
+                # compat: in Consul a change of rights changes the answer, but not its index.
+                changed_at = basis(request.token).changed_at
+                if changed_at and 0 < request.min_query_index < changed_at:
+                    request = replace(request, min_query_index=0)
                 reply = await (run(request, who=who) if judges else run(request))
                 if method.is_read and request.min_query_index:
                     who = tokens.at_once(request.token) or await tokens.resolve(request.token)
@@ -79,6 +92,8 @@ class Guard:
                 raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else who) from None
             if who.authorizer is not rights:  # the read has waited, and the caller's rights have changed meanwhile
                 return await guarded(replace(request, min_query_index=0))
+            if changed_at and changed_at > reply.index:
+                fill(reply, index=changed_at)
             filtered = False
             if hide is not None:
                 is_large = rights is not MANAGE and rows_in(reply) > LARGE

@@ -9,6 +9,7 @@ from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.seams import AdmitLarge, Endpoint, Guarding, unguarded
+from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.structs.base import record
 
 
@@ -41,6 +42,8 @@ class AccessControl:
     """As the parts of a server want it. The defaults are those of a server whose ACLs are off."""
 
     tokens: TokenResolver = Unrestricted()
+    basis: Callable[[str], RightsBasis] = no_basis
+    """What the rights of a secret follow from."""
     guard: Guarding = unguarded
     abroad: Callable[[Any], Any] = unchanged
     """What a request becomes that goes to another datacenter."""

@@ -29,6 +29,7 @@ from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.state import acl, acl_reads
+from pyconsul_agent.state.rights import NO_BASIS, RightsBasis, basis_of
 from pyconsul_agent.state.store import Store, raw, row_id
 from pyconsul_agent.state.system import SERVER_TOKEN
 from pyconsul_agent.state.table import fold
@@ -103,11 +104,23 @@ class ServerTokens:
         self._recovery = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
         self._known = BoundedCache[str, tuple[ResolvedToken, int]](SECRETS_MAX)
         """With the time at which it ends, in nanoseconds since 1970."""
+        self._bases = BoundedCache[str, RightsBasis](SECRETS_MAX)
         watch = WatchSet()
         for table in acl.DECIDING:
             watch.table(table)
-        store.watchers.register(watch, self._known.clear)
+        store.watchers.register(watch, self._forget)
         self._watch = TokenWatch(self, log)
+
+    def _forget(self) -> None:
+        self._known.clear()
+        self._bases.clear()
+
+    def basis(self, secret: str) -> RightsBasis:
+        """What the rights of a secret follow from."""
+        found = self._bases.get(secret)
+        if found is None and (found := basis_of(self._store, effective_secret(secret))) is not NO_BASIS:
+            self._bases.put(secret, found)
+        return found
 
     async def close(self) -> None:
         """Stop asking."""

@@ -142,7 +142,8 @@ NEVER_WAIT = {
     "Catalog.ListDatacenters", "Catalog.VirtualIPForService", "ConnectCA.ConfigurationGet", "Intention.Check",
     "Internal.CatalogOverview", "Internal.EventFire", "Internal.MetricsHistory", "Operator.AutopilotGetConfiguration",
     "Operator.AutopilotState", "Operator.RaftGetConfiguration", "Operator.ServerHealth", "PreparedQuery.Execute",
-    "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers", "Txn.Read",
+    "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers",
+    "Txn.Read",
 }  # fmt: skip
 NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer", "Peering.Imported"}
 TESTED_ELSEWHERE = {"History.Changes", "Peering.List", "Peering.TrustBundles"}
@@ -170,7 +171,7 @@ class Server:
         core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")
         core.env.clock.wall_ns = lambda: 0
         monkeypatch.setattr(methods, "Blocking", lambda *parts, **options: self.probe)
-        monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda ca=AsyncMock(): ca))
+        monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=AsyncMock))
         access = enabled(core, MagicMock(), MagicMock(), ACLSettings())
         access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE))
         offered = methods.offered(core, *[MagicMock() for _ in range(6)], access)

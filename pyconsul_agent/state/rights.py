@@ -1,0 +1,46 @@
+"""The rows that decide what a token allows, for reads whose answers change with the rights of their caller."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from pyconsul_agent.state.store import Store, raw, row_id
+from pyconsul_agent.state.watch import WatchSet
+
+
+class RightsBasis(NamedTuple):
+    """A token, its roles and their policies. `watch` names their rows; None for a token that is not stored here."""
+
+    changed_at: int = 0
+    """The index of their last change; 0 if there was none since the token was created."""
+    watch: WatchSet | None = None
+
+
+NO_BASIS = RightsBasis()
+
+
+def no_basis(secret: str) -> RightsBasis:
+    """While ACLs are off."""
+    return NO_BASIS
+
+
+def basis_of(store: Store, secret_id: str) -> RightsBasis:
+    """What the rights of a secret follow from."""
+    tables, watch = store.tables, WatchSet()
+    token = tables.acl_tokens.get(raw(secret_id))
+    if token is None:
+        return NO_BASIS
+    from pyconsul_agent.state.acl_reads import linked_index
+
+    role_ids = [link.id for link in token.roles or ()]
+    roles = [role for each in role_ids if (role := tables.acl_roles.get(row_id(each))) is not None]
+    policy_ids = [link.id for link in token.policies or ()] + [
+        link.id for role in roles for link in role.policies or ()
+    ]
+    watch.row(tables.acl_tokens.name, raw(secret_id))
+    index = max(
+        token.modify_index,
+        linked_index(store, watch, tables.acl_roles, role_ids),
+        linked_index(store, watch, tables.acl_policies, policy_ids),
+    )
+    return RightsBasis(index if index > token.create_index else 0, watch)
