@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import field, fields, is_dataclass
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import record, seconds
@@ -120,6 +121,8 @@ class Table:
     def __init__(self, limits: CacheLimits) -> None:
         self._limits = limits
         self._entries: OrderedDict[bytes, Entry] = OrderedDict()
+        self._highest_indexes = BoundedCache[bytes, int](limits.entries_max)
+        """Of entries that have gone, for their successors: a restore can also take an entry away."""
         self.bytes_kept = 0
 
     def __len__(self) -> int:
@@ -141,6 +144,7 @@ class Table:
     def add(self, key: bytes, now: float, *, refreshed: bool) -> tuple[Entry, list[Entry]]:
         """A new entry without a value, and those that had to go for it."""
         entry = Entry(key, refreshed, float(self._limits.entry_fetch_max_burst), now, now)
+        entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
         self.bytes_kept += entry.weight
         return entry, self._shrink(now)
@@ -172,6 +176,8 @@ class Table:
             entry.gone = True
             self.bytes_kept -= entry.weight
             del self._entries[entry.key]
+            if entry.highest_index:
+                self._highest_indexes.put(entry.key, entry.highest_index)
 
     def expire(self, now: float) -> list[Entry]:
         """Forget what nobody asked for in `LAST_GET_TTL_S`."""

@@ -22,6 +22,9 @@ from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 from pyconsul_agent.structs.slices import Steps
 
 JITTER_FRACTION = 16
+AFTER_RESTORE_S = 60.0
+"""How long a watcher that was between two requests at a restore is told that its index is gone. Not for ever: a client
+that makes its indexes up would ask in a circle."""
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -93,7 +96,7 @@ class Blocking:
 
     Whether this server may answer was settled before (`server/consistency.py`); here only the reads that have waited
     are proven anew. `basis` tells what the rights of a secret follow from: a wait ends when that has changed, so
-    that the guard judges its caller again.
+    that the guard judges its caller again. `applied` is the index up to which the log is in the store.
     """
 
     def __init__(
@@ -104,7 +107,11 @@ class Blocking:
         *,
         waits: Waits = USUAL_WAITS,
         basis: Callable[[str], RightsBasis] = no_basis,
+        applied: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._applied = applied
+        self._replacements = store.replacements
+        self._restored_until = 0.0
         self._basis = basis
         self._store = store
         self._consistency = consistency
@@ -144,6 +151,8 @@ class Blocking:
                 reply, is_outdated = await self._in_slices(reply, watch)
             if threshold.passed(max(1, reply.index), found(reply)) or not waits or self._basis(options.token) != basis:
                 return self.finish(reply)
+            if max(1, reply.index, basis.changed_at) < options.min_query_index <= self._restored_index():
+                return self.finish(reply)
             if basis.watch is not None:
                 watch.include(basis.watch)
             sleeper = _Sleeper(self._wakes)
@@ -163,6 +172,16 @@ class Blocking:
                 waits = False
             else:
                 await self._consistency.before(options)
+
+    def _restored_index(self) -> int:
+        """Up to which index a watcher may hold an answer that a restore has taken back; 0 when none was lately.
+
+        compat: Consul ends only the queries that wait at that moment; one that comes just after it sleeps.
+        """
+        now = asyncio.get_running_loop().time()
+        if self._replacements != self._store.replacements:
+            self._replacements, self._restored_until = self._store.replacements, now + AFTER_RESTORE_S
+        return self._applied() if now < self._restored_until else 0
 
     def deadline(self, options: QueryOptions) -> float:
         """Until when a read that begins now may wait, by the loop's clock."""

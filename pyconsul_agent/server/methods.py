@@ -77,7 +77,9 @@ def offered(
     own, now = config.datacenter, env.clock.monotonic
     near, gate = Near(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
     waits = Waits(config.query_default_s, config.query_max_s)
-    blocking = Blocking(store, consistency, env.random, waits=waits, basis=access.basis)
+    blocking = Blocking(
+        store, consistency, env.random, waits=waits, basis=access.basis, applied=lambda: raft.applied_index
+    )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
     families: Sequence[Family] = (

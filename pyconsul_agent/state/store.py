@@ -337,6 +337,8 @@ class Store:
         self.recorder: Recorder | None = None
         self.generation = 0
         """Counts restores."""
+        self.replacements = 0
+        """Counts the restores that took the place of some state, as that of a server's start does not."""
         self._versions = {KV: 0, CATALOG: 0}
         self._open = False
 
@@ -397,6 +399,7 @@ class Store:
     def restore(self, fresh: Store) -> None:
         """Become what `fresh` holds and wake every watcher."""
         assert not self._open
+        self.replacements += bool(self.tables.index.rows)
         self.tables = fresh.tables
         self.lock_delays.clear()
         self.generation += 1

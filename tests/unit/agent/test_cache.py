@@ -205,6 +205,14 @@ async def test_a_blocking_read_that_comes_after_a_restore_is_told_the_lower_inde
             await asyncio.wait_for(nodes(cache, min_query_index=index), 60)
 
 
+@scenario(entries_max=1)
+async def test_the_successor_of_an_entry_knows_which_indexes_a_restore_has_taken_back(cache, servers):
+    await nodes(cache)
+    await nodes(cache, service_name="another")
+    servers.write(3)
+    assert (await asyncio.wait_for(nodes(cache, min_query_index=5), 0.1))[0] == "n3"
+
+
 @scenario()
 async def test_a_change_is_not_lost_however_long_the_check_of_a_token_delays_the_wait(cache, servers):
     class SlowTokens:

@@ -8,7 +8,7 @@ import weakref
 import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.blocking import Blocking, Threshold, Waits, wait_s
+from pyconsul_agent.server.blocking import AFTER_RESTORE_S, Blocking, Threshold, Waits, wait_s
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper, TombstoneTimer
@@ -145,6 +145,27 @@ def test_a_restore_wakes_every_read():
         return reply.index, asyncio.get_running_loop().time()
 
     assert run(scenario()) == (1, 2.0)
+
+
+@pytest.mark.parametrize(
+    ("had_state", "index", "at_once"),
+    [(True, 9, True), (True, 5, False), (True, 13, False), (False, 9, False)],
+    ids=["taken back", "restored", "not yet applied", "at the start"],
+)
+def test_a_read_that_comes_just_after_a_restore_does_not_wait_on_an_index_that_is_gone(had_state, index, at_once):
+    async def scenario():
+        bench, saved, loop = Bench(applied=lambda: 12), Bench(), asyncio.get_running_loop()
+        saved.put(5)
+        if had_state:
+            bench.put(9)
+        bench.store.restore(saved.store)
+        assert (await bench.get(min_query_index=index)).index == 5
+        first = loop.time()
+        await asyncio.sleep(AFTER_RESTORE_S)
+        await bench.get(min_query_index=index)
+        return first == 0, loop.time() - first > 300
+
+    assert run(scenario()) == (at_once, True)
 
 
 def test_a_cancelled_read_leaves_no_watch_behind():
