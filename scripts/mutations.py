@@ -28,6 +28,7 @@ SUITES = {
         "server/test_lock_delay",
     ),
     "reads": ("../sim/test_plain_reads_history",),
+    "watchers": ("../sim/test_watchers",),
     "waits": ("../sim/test_shared_calls",),
     "writes": ("state/test_plain_write_commands", "../sim/test_plain_writes"),
     "storage": ("runtime/test_raft_storage",),
@@ -193,6 +194,12 @@ MUTANTS = (
     Mutant("renewal_of_an_ending_session", "server/endpoints/session.py", " or row.id in self._timers.ending", "", "server"),
     Mutant("timers_of_the_old_leader_go_on", "server/leader/session_ttl.py", "self._timers.restart(self._store.tables.sessions.scan(), self._now())", "pass", "server"),
     Mutant("autopilot_removes_the_majority", "server/leader/standing.py", "allowed = (voters - 1) // 2", "allowed = voters", "server"),
+    # --- watchers -----------------------------------------------------------------------------------------------
+    Mutant("cache_gives_up_a_turn_between_look_and_wait", "agent/cache.py", "        deadline = asyncio.get_running_loop().time() + wait_s\n", "        deadline = asyncio.get_running_loop().time() + wait_s\n        await sleep(0)\n        seen = slot.fetches.version\n", "watchers"),
+    Mutant("query_gives_up_a_turn_before_it_registers", "server/blocking.py", "            sleeper = _Sleeper(self._wakes)\n", "            await asyncio.sleep(0)\n            sleeper = _Sleeper(self._wakes)\n", "watchers"),
+    Mutant("subscription_clears_its_event_after_sending", "server/subscribe.py", "            await _send_all(reader.take(), send)\n", "            await _send_all(reader.take(), send)\n            await sleep(0)\n            reader.changed.clear()\n", "watchers"),
+    Mutant("replaced_rows_raise_no_index", "fsm/apply.py", "indexes.raise_outdated(txn)", "pass", "watchers"),
+    Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied() if now < self._restored_until else 0", "return 0", "watchers"),
     # --- the journal of changes ---------------------------------------------------------------------------------
     Mutant("journal_takes_replayed_keys_again", "server/history/journal.py", "if new.modify_index > self._known:", "if True:", "journal"),
     Mutant("journal_takes_replayed_transactions_again", "server/history/journal.py", "        if index > self._known:\n            room", "        if True:\n            room", "journal"),

@@ -1,0 +1,45 @@
+"""`python -m testbed.watching FIRST [LAST]`: seeds of I13 on all processors. One seed alone prints the agents' logs.
+
+A path whose answer never changed was not tested, and fails a run of many seeds.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import sys
+from collections import Counter
+
+from pyconsul_agent.sim.loop import SimError
+from testbed.watching import paths
+from testbed.watching.run import watch_seed
+
+MANY_SEEDS = 50
+
+
+def one(seed: int) -> tuple[str, Counter[str]]:
+    """A seed's failure, and its changes by path."""
+    try:
+        return "", watch_seed(seed)
+    except (AssertionError, SimError) as error:
+        return f"seed {seed}: FAILED {type(error).__name__}: {error}", Counter()
+
+
+def main(first: int, last: int) -> int:
+    if first == last:
+        print(watch_seed(first, say=sys.stdout.write))
+        return 0
+    seeds, failed, changes = range(first, last + 1), 0, Counter[str]()
+    with multiprocessing.get_context("spawn").Pool(maxtasksperchild=50) as pool:
+        for failure, counted in pool.imap_unordered(one, seeds):
+            changes += counted
+            if failure:
+                failed += 1
+                print(failure, flush=True)
+    unchanged = [path for path in paths.EVERY if not changes[path] and path not in paths.ALWAYS_EMPTY]
+    print(f"watchers saw {changes.total()} changes; paths without one: {', '.join(unchanged) or 'none'}")
+    print(f"{len(seeds) - failed} passed, {failed + (len(seeds) >= MANY_SEEDS and bool(unchanged))} failed")
+    return int(bool(failed or (len(seeds) >= MANY_SEEDS and unchanged)))
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1]), int(sys.argv[-1])))

@@ -1,0 +1,242 @@
+"""One seed of I13: once writes pause, each watcher holds what a fresh read gives.
+
+The seed draws whether ACLs are on, the presented version, the agent and the consistency of each watcher, bursts of
+writes a few milliseconds apart, a fault or a restore now and then, and how often the loop puts a task off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from pyconsul_agent.env.tasks import together
+from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node, Unmet
+from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.sim.history import Violation
+from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
+from pyconsul_agent.sim.net import LinkOptions
+from pyconsul_agent.sim.world import World
+from testbed.acl import MANAGEMENT
+from testbed.watching import paths
+from testbed.watching.writes import READER, Write, Writes
+
+ROUNDS = 12
+CONTENDERS = 6
+WAIT_S = 600
+"""Longer than a run: no time-out hides a lost wake-up."""
+RETRY_S = 1.0
+LOOKS_S = (0.2, 1.5, 4.0)
+"""Pauses before each comparison. A change of rights takes a second, and so does a watcher that failed."""
+LOOKS_AFTER_A_FAULT_S = (3.0, 5.0, 15.0, 45.0)
+OF_THE_QUERY = ("Index", "LastContact", "KnownLeader", "ConsistencyLevel")
+"""Some bodies repeat these headers."""
+
+
+@dataclass
+class Watcher:
+    """A client that asks again at once with the index of each answer, as Consul's documentation says."""
+
+    path: str
+    target: str
+    """The path with its IDs."""
+    agent: Node
+    mode: str
+    token: str
+    version: str = ""
+    """`index=` or `hash=` of the answer that it holds."""
+    holds: Any = None
+    pages: list[Any] = field(default_factory=list)
+
+
+def watch_seed(seed: int, *, rounds: int = ROUNDS, say: Callable[[str], None] | None = None) -> Counter[str]:
+    """How often the answer of each path changed. Raises Violation, Unmet or SimError."""
+    link = LinkOptions(latency_s=(0.0001, 0.0005, 0.002)[seed % 3])
+    with World(seed, link=link) as world:
+        run = WatchRun(world, say)
+        world.run(run.scenario(rounds))
+        return run.changes
+
+
+class WatchRun:
+    """The scenario of a seed. Odd seeds have ACLs on."""
+
+    def __init__(self, world: World, say: Callable[[str], None] | None) -> None:
+        self.changes: Counter[str] = Counter()
+        self._world = world
+        self._draw = draw = world.draw("watchers")
+        self._acls = bool(world.seed % 2)
+        self._writes = Writes(world.draw("writes"), acls=self._acls)
+        self._net = make_env(world, world.host("10.0.0.200")).net
+        self._watchers: list[Watcher] = []
+        self._recent: list[str] = []
+        self._archive = b""
+        tokens = {"initial_management": MANAGEMENT, "agent": MANAGEMENT}
+        self._cluster = Cluster(world, verbose=say)
+        self._cluster.add_example(
+            performance={"raft_multiplier": 1},
+            connect={"enabled": True},
+            use_streaming_backend=draw.random() < 0.75,
+            **draw.choice(({}, {"present_version": "1.16.4"})),
+            **({"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}} if self._acls else {}),
+        )
+        self._client = self._cluster.nodes["client1"]
+
+    async def scenario(self, rounds: int) -> None:
+        self._cluster.start(between_s=0.1)
+        await self._cluster.ready()
+        await asyncio.sleep(3)
+        await self._writes.set_up(self._made)
+        for node in self._cluster.nodes.values():
+            await self._write(self._writes.local(), node)
+        self._archive = (await self._ask(self._client, "GET /v1/snapshot")).body
+        self._place_watchers()
+        self._world.loop.postponed_steps = self._draw.choice((0.05, 0.2, 0.4))
+        await together(self._rounds(rounds), *map(self._watch, self._watchers))
+        await self._cluster.stop()
+        if self._cluster.complaints:
+            raise Violation(f"an agent logged a defect: {self._cluster.complaints[0]}")
+
+    def _place_watchers(self) -> None:
+        draw = self._draw
+
+        def place(path: str, mode: str, agent: Node | None = None) -> None:
+            agent = agent or draw.choice((self._client, draw.choice(self._cluster.servers)))
+            # What a journal's reader was given is not taken back when its rights shrink.
+            needs_all = path == paths.CHANGES or (path in paths.OF_ACLS and not path.endswith("/self"))
+            token = "" if not self._acls else MANAGEMENT if needs_all else READER
+            self._watchers.append(Watcher(path, path.format(**self._writes.ids), agent, mode, token))
+
+        for path in paths.EVERY:
+            if self._acls or path not in paths.OF_ACLS:
+                place(path, "" if path in paths.OF_THE_AGENT else draw.choice(("", "", "stale", "consistent")))
+        for path in paths.CACHED:
+            place(path, "cached")
+        for number in range(CONTENDERS):
+            place(paths.CONTENDED, ("", "cached")[number % 2], self._client)
+
+    # --- asking ---------------------------------------------------------------------------------------------------
+
+    async def _ask(self, agent: Node, line: str, body: Any = None, *, token: str | None = None) -> Answer:
+        """Status 0 without an answer."""
+        method, path = line.split(" ")
+        data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
+        secret = MANAGEMENT * self._acls if token is None else token
+        try:
+            return await request(
+                self._net, (agent.ip, HTTP_PORT), method, path, data, timeout_s=2 * WAIT_S, token=secret
+            )
+        except NoAnswer as error:
+            return Answer(0, {}, str(error).encode())
+
+    async def _made(self, line: str, body: Any) -> Any:
+        answer = await self._ask(self._client, line, body)
+        if answer.status != 200:
+            raise Unmet(f"{line}: {answer.status} {answer.body!r}")
+        return json.loads(answer.body)
+
+    async def _write(self, write: Write, agent: Node | None = None, after_s: float = 0.0) -> None:
+        await asyncio.sleep(after_s)
+        answer = await self._ask(agent or self._draw.choice(list(self._cluster.nodes.values())), *write)
+        self._recent.append(f"{write[0]} {json.dumps(write[1])[:300]}: {answer.status}")
+
+    async def _read(self, watcher: Watcher, *parameters: str) -> Answer:
+        query = "&".join(filter(None, parameters))
+        separator = "" if not query else "&" if "?" in watcher.target else "?"
+        return await self._ask(watcher.agent, f"GET {watcher.target}{separator}{query}", token=watcher.token)
+
+    async def _watch(self, watcher: Watcher) -> None:
+        while True:
+            answer = await self._read(watcher, watcher.mode, watcher.version, f"wait={WAIT_S}s")
+            if answer.status in (0, 500):  # it keeps what it has, and its index
+                await asyncio.sleep(RETRY_S)
+                continue
+            asked, watcher.version = watcher.version, _version(answer)
+            holds = _shown(watcher, answer, watcher.pages if asked else [])
+            self.changes[watcher.path] += watcher.holds not in (None, holds)
+            watcher.holds, watcher.pages = holds, holds[1]
+            if not watcher.version:
+                await asyncio.sleep(RETRY_S)
+
+    # --- judging --------------------------------------------------------------------------------------------------
+
+    async def _rounds(self, rounds: int) -> None:
+        draw = self._draw
+        for _ in range(rounds):
+            self._recent.clear()
+            await self._burst([self._writes.next() for _ in range(draw.randint(1, 4))])
+            fault = draw.choice((self._restart, self._cut, self._restore)) if draw.random() < 0.1 else None
+            if fault is not None:
+                await asyncio.gather(fault(), self._burst([self._writes.next() for _ in range(2)]))
+                self._recent.append(fault.__name__)
+            await self._compare(self._watchers, LOOKS_S if fault is None else LOOKS_AFTER_A_FAULT_S)
+            for _ in range(2):
+                await self._burst([self._writes.contended(), self._writes.contended()])
+                await self._compare(self._watchers[-CONTENDERS:], LOOKS_S)
+
+    async def _burst(self, writes: list[Write]) -> None:
+        await asyncio.gather(*(self._write(each, after_s=self._draw.uniform(0, 0.01)) for each in writes))
+
+    async def _restart(self) -> None:
+        server = self._draw.choice((self._cluster.leader, self._draw.choice(self._cluster.servers)))
+        server.kill()
+        await asyncio.sleep(self._draw.uniform(0.1, 3))
+        server.start()
+        await self._cluster.until("its start", lambda: server.running, 30)
+        await self._cluster.ready()
+        await self._write(self._writes.local(), server)
+
+    async def _cut(self) -> None:
+        self._cluster.isolate(self._draw.choice(list(self._cluster.nodes.values())))
+        await asyncio.sleep(self._draw.uniform(0.1, 3))
+        self._cluster.heal()
+        await self._cluster.ready()
+
+    async def _restore(self) -> None:
+        await self._ask(self._client, "PUT /v1/snapshot", self._archive)
+        await self._cluster.ready()
+
+    async def _compare(self, watchers: list[Watcher], pauses_s: tuple[float, ...]) -> None:
+        """Raises Violation for a watcher that differs from a fresh read at every look."""
+        behind = [(watcher, None) for watcher in watchers]
+        for pause_s in pauses_s:
+            await asyncio.sleep(pause_s)
+            alike = {
+                (each.target, each.agent.name if each.path in paths.OF_THE_AGENT else ""): each for each, _ in behind
+            }
+            reads = dict(zip(alike, await asyncio.gather(*map(self._read, alike.values())), strict=True))
+            fresh = (
+                (each, _shown(each, reads[each.target, each.agent.name if each.path in paths.OF_THE_AGENT else ""], []))
+                for each, _ in behind
+            )
+            if not (behind := [(each, shown) for each, shown in fresh if each.holds != shown]):
+                return
+        watcher, shown = behind[0]
+        raise Violation(
+            f"I13 {watcher.target} ({watcher.mode or 'default'}) at {watcher.agent} waits with {watcher.version}\n"
+            f"holds {json.dumps(watcher.holds)}\nfresh {json.dumps(shown)}\n"
+            f"behind: {sorted({each.target for each, _ in behind})}\nafter\n  " + "\n  ".join(self._recent)
+        )
+
+
+def _version(answer: Answer) -> str:
+    """What the next request waits with; nothing after an answer that names none."""
+    if content_hash := answer.headers.get("x-consul-contenthash"):
+        return f"hash={content_hash}"
+    index = answer.headers.get("x-consul-index", "0")
+    return f"index={index}" if index != "0" and answer.status in (200, 404) else ""
+
+
+def _shown(watcher: Watcher, answer: Answer, earlier: list[Any]) -> tuple[int, Any]:
+    """What a client knows after an answer. `earlier` are the journal's changes that it had."""
+    if answer.status != 200:
+        return answer.status, []
+    body = json.loads(answer.body)
+    if isinstance(body, dict):
+        body = {name: value for name, value in body.items() if name not in OF_THE_QUERY}
+    if watcher.path.startswith("/v1/health/connect/"):  # a query lists gateways last, a subscription by their nodes
+        body.sort(key=lambda row: (row["Node"]["Node"], row["Service"]["ID"]))
+    return 200, [*earlier, *body["Changes"]] if watcher.path == paths.CHANGES else body

@@ -1,0 +1,68 @@
+"""Real agents with ACLs: watchers at a client agent miss none of `WATCH_PAIRS` close pairs of changes."""
+
+import http.client
+import json
+import os
+import random
+import threading
+import time
+
+import pytest
+
+from testbed.acl import MANAGEMENT
+from testbed.addresses import own
+from testbed.waiting import wait_for
+from tests.integration.agents import Agent
+
+pytestmark = pytest.mark.slow
+
+PAIRS = int(os.environ.get("WATCH_PAIRS", "100"))
+WATCHERS = 10
+TOKEN = {"X-Consul-Token": MANAGEMENT}
+ACLS = (
+    f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{MANAGEMENT}" agent = "{MANAGEMENT}" }} }}'
+)
+
+
+def test_ten_watchers_see_the_second_of_two_changes(tmp_path):
+    server = Agent(tmp_path, own("127.0.2.71"), "server", "-server", "-bootstrap", ACLS, "-log-level=info")
+    client = Agent(tmp_path, own("127.0.2.72"), "client", f"-retry-join={server.ip}", "-retry-interval=1s", ACLS)
+    ports, draw, stopped = [0] * WATCHERS, random.Random(1), threading.Event()
+
+    def change(port):
+        body = {"Node": "x", "Address": "10.0.0.1", "Service": {"Service": "web", "Port": port}}
+        return server.call("PUT", "/v1/catalog/register", json.dumps(body).encode(), TOKEN).status == 200
+
+    def watch(place):
+        connection, index = http.client.HTTPConnection(client.ip, client.http_port), "0"
+        while not stopped.is_set():
+            try:
+                connection.request("GET", f"/v1/health/service/web?index={index}&wait=10m", headers=TOKEN)
+                answer = connection.getresponse()
+                body = answer.read()
+            except (OSError, http.client.HTTPException):  # the agent has ended
+                break
+            if answer.status == 200:
+                ports[place], index = json.loads(body)[0]["Service"]["Port"], answer.headers["X-Consul-Index"]
+        connection.close()
+
+    watchers = [threading.Thread(target=watch, args=(place,)) for place in range(WATCHERS)]
+    try:
+        server.start()
+        client.start()
+        wait_for(lambda: change(1), what="the first write")
+        wait_for(lambda: client.call("GET", "/v1/health/service/web", None, TOKEN).json(), what="the client agent")
+        for watcher in watchers:
+            watcher.start()
+        for port in range(3, 2 * PAIRS + 2, 2):
+            assert change(port - 1)
+            time.sleep(draw.uniform(0, 0.003))
+            assert change(port)
+            wait_for(lambda port=port: set(ports) == {port}, every_s=0.002, what=f"port {port} at all watchers")
+    finally:
+        stopped.set()
+        client.kill()
+        server.kill()
+        for watcher in filter(threading.Thread.is_alive, watchers):
+            watcher.join()
+    client.assert_clean()

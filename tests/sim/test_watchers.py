@@ -1,0 +1,31 @@
+"""I13 for every blocking route: once writes pause, each watcher holds what a fresh read gives."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from testbed.watching import paths
+from testbed.watching.run import watch_seed
+
+ROUTES = Path(__file__).parents[2] / "docs" / "reference" / "http.md"
+
+
+def test_every_blocking_route_is_watched():
+    patterns = re.findall(r"^\| `GET (\S+)` .*\| yes \|$", ROUTES.read_text(), re.MULTILINE)
+    watched = [path.partition("?")[0] for path in paths.EVERY]
+
+    def is_watched(pattern):
+        if not pattern.endswith("…"):
+            return pattern in watched
+        return any(path.startswith(pattern[:-1]) and path not in patterns for path in watched)
+
+    assert len(patterns) > 50
+    assert [pattern for pattern in patterns if not is_watched(pattern)] == []
+
+
+@pytest.mark.parametrize("seed", [1, 26, 47])
+def test_watchers_hold_what_a_fresh_read_gives(seed):
+    changes = watch_seed(seed)
+    assert changes[paths.CONTENDED] > 100
+    assert sum(map(bool, changes.values())) > 25
