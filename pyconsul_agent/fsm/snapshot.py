@@ -28,6 +28,7 @@ from pyconsul_agent.state.store import (
     Tombstone,
     check_key,
     row_id,
+    service_index,
     service_key,
 )
 from pyconsul_agent.state.table import fold, join
@@ -323,10 +324,18 @@ class _Loader:
     def finish(self) -> None:
         """What can be done only when every record is there."""
         self._respell()
+        self._spell_indexes()
         self._derive()
         with self.store.begin(self.last_index) as txn:
             for name in sorted(self._lost):
                 losses.note(txn, f"field {name}")
+
+    def _spell_indexes(self) -> None:
+        """Consul has one index for all spellings of a service's name, under the one that was written last."""
+        recorded = {key.decode("utf-8", "surrogateescape").lower(): at for key, at in self.tables.index.rows.items()}
+        for name in {service_index(row.service.service) for row in self.tables.services.rows.values()}:
+            if not self.store.index(name) and name.lower() in recorded:
+                self._set_index(name, recorded[name.lower()])
 
     def _derive(self) -> None:
         """Gateways' services and the links between services, as if all had been written in this order.

@@ -77,6 +77,12 @@ def test_without_system_metadata_a_snapshot_has_nothing_that_is_later():
     assert state.store.tables.index.keys(b"node") == [b"nodes"]
 
 
+def test_a_service_takes_its_index_from_a_snapshot_that_spells_it_otherwise():
+    instance = {"Node": "n", "Service": {"ID": "a", "Service": "web"}}
+    state = Follower(snapshot=stream((0, instance), (16, {"Key": "peer.~:service.Web", "Value": 40})))
+    assert whole(catalog.instances(state.store, WatchSet(), "web"))[0] == 40
+
+
 def test_proxies_and_native_services_get_the_address_of_their_service():
     state = Follower(*FEATURES)
     state.register("plain")
