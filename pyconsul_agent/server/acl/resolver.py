@@ -118,8 +118,10 @@ class ServerTokens:
     def basis(self, secret: str) -> RightsBasis:
         """What the rights of a secret follow from."""
         found = self._bases.get(secret)
-        if found is None and (found := basis_of(self._store, effective_secret(secret))) is not NO_BASIS:
-            self._bases.put(secret, found)
+        if found is None:
+            found = basis_of(self._store, effective_secret(secret))
+            if found is not NO_BASIS:  # unknown secrets would push out the known ones
+                self._bases.put(secret, found)
         return found
 
     async def close(self) -> None:
