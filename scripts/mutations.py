@@ -30,6 +30,7 @@ SUITES = {
     "reads": ("../sim/test_plain_reads_history",),
     "waits": ("../sim/test_shared_calls",),
     "writes": ("state/test_plain_write_commands", "../sim/test_plain_writes"),
+    "indexes": ("server/test_watched_answers",),
     "storage": ("runtime/test_raft_storage",),
     "mark": ("runtime/test_raft_mark",),
     "gossip": (
@@ -182,6 +183,7 @@ MUTANTS = (
     Mutant("lock_taken_from_its_holder", "state/kv.py", "    else:\n        return None\n    return put(txn, changed(entry, lock_index=count)", "    else:\n        count = existing.lock_index + 1\n    return put(txn, changed(entry, lock_index=count)", "state"),
     Mutant("fencing_token_stands_still", "state/kv.py", "count = existing.lock_index + 1", "count = existing.lock_index", "state"),
     Mutant("no_tombstones", "state/kv.py", "    txn.put(txn.tables.tombstones, key, Tombstone(key, txn.index))\n", "", "state"),
+    Mutant("replaced_rows_raise_no_index", "fsm/apply.py", "        indexes.raise_outdated(txn)\n", "", "indexes"),
     Mutant("locks_outlive_their_session", "state/session.py", 'kv.put(txn, replace(held, session=""), keep_session=False)', "pass", "state"),
     Mutant("no_lock_delay", "state/session.py", "        txn.delay_lock(held.key, session.lock_delay)\n", "", "state"),
     Mutant("session_on_a_critical_check", "state/session.py", 'if check.status == "critical" and', "if False and", "state"),

@@ -146,8 +146,8 @@ NEVER_WAIT = {
     "Txn.Read",
 }  # fmt: skip
 NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer", "Peering.Imported"}
-TESTED_ELSEWHERE = {"History.Changes", "Peering.List", "Peering.TrustBundles"}
-"""The journal has its own checker; peerings come from recorded logs."""
+NOT_WALKED = {"History.Changes", "Peering.List", "Peering.TrustBundles"}
+"""The journal has its own checker, and only a leader of Consul writes peerings."""
 
 
 class Probe:
@@ -229,7 +229,7 @@ class Watcher:
 
 def test_every_read_is_watched_here_or_named_as_an_exception(monkeypatch):
     reads = {name for name, each in Server(monkeypatch).endpoints.items() if each.method.is_read}
-    assert reads == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *TESTED_ELSEWHERE}
+    assert reads == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *NOT_WALKED}
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
@@ -248,6 +248,9 @@ async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, s
             for watcher in watchers:
                 watcher.highest = watcher.outdated = 0
     assert not wrong, "\n".join(f"{what} at {index}" for what, index in wrong.items())
+    restored = StateMachine(Store(), lambda: 0.0)
+    restored.restore(server.machine.snapshot()())()
+    assert restored.store.tables.index.rows.items() >= server.store.tables.index.rows.items()
     if seed == 0:
         assert {watcher.name for watcher in watchers if watcher.changes} == set(reads)
 
