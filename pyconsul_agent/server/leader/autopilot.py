@@ -68,7 +68,9 @@ class Autopilot:
         members: Callable[[], Sequence[Member]],
         force_leave: Callable[[str], Awaitable[None]],
         config: Callable[[], AutopilotConfig],
+        has_sessions: Callable[[str], bool] = lambda node: False,
     ) -> None:
+        """`has_sessions` says whether a node has sessions that outlive its failure (absence.py)."""
         self._raft = raft
         self._membership = membership
         self._pool = pool
@@ -80,6 +82,7 @@ class Autopilot:
         self._members = members
         self._force_leave = force_leave
         self._config = config
+        self._has_sessions = has_sessions
         self._standings: dict[str, Standing] = {}
         self._running_since = 0.0
         self._wake = asyncio.Event()
@@ -166,13 +169,35 @@ class Autopilot:
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
         dead = removable(configuration, known, self._config())
+        peers = {server.id for server in configuration.servers or ()}
+        ids = {info.name: server_id for server_id, info in known.items()}
         for name in dead.failed_names:
-            self._log.info("Attempting removal of failed server node", name=name)
-            await self._force_leave(name)
+            await self._remove_failed(name, ids[name])
         for server_id in dead.stale_ids:
             if server_id != self._own_id:
                 self._log.info("Attempting removal of stale raft server", id=server_id)
                 await self._membership.remove_server(server_id)
+        if self._config().cleanup_dead_servers:
+            for server_id, info in known.items():
+                if server_id not in peers and self._has_failed(server_id) and not self._has_sessions(info.name):
+                    await self._remove_failed(info.name, server_id)
+
+    async def _remove_failed(self, name: str, server_id: str) -> None:
+        """Make a server `left`, which takes it out of raft and catalog; one with lasting sessions only out of raft.
+
+        compat: Consul always makes it `left`, which ends its sessions before their TTL.
+        """
+        if not self._has_sessions(name):
+            self._log.info("Attempting removal of failed server node", name=name)
+            await self._force_leave(name)
+        elif self._has_failed(server_id):
+            self._log.info("Removing failed server from raft, its node stays while it has sessions", name=name)
+            await self._membership.remove_server(server_id)
+
+    def _has_failed(self, server_id: str) -> bool:
+        """By what gossip says now: a server may return while another one is being removed."""
+        info = servers_by_id(self._members(), self._datacenter).get(server_id)
+        return info is not None and info.status is MemberStatus.FAILED
 
 
 def autopilot_config(store: Store) -> AutopilotConfig:

@@ -12,6 +12,7 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.leader.absence import lasting_sessions
 from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
 from pyconsul_agent.server.leader.entries import establish_entries
 from pyconsul_agent.server.leader.features import Features
@@ -45,6 +46,7 @@ def make_autopilot(core: Core) -> Autopilot:
         members=core.lan.members,
         force_leave=core.lan.force_leave,
         config=lambda: autopilot_config(core.store),
+        has_sessions=lambda node: bool(lasting_sessions(core.store, node)),
     )
 
 

@@ -13,11 +13,13 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_of
+from pyconsul_agent.server.leader.absence import SERF_CHECK as SERF_CHECK
+from pyconsul_agent.server.leader.absence import patience_s
 from pyconsul_agent.server.leader.addresses import moved
 from pyconsul_agent.server.seams import Measure, Membership, Proposer, unmeasured
 from pyconsul_agent.state.store import Store, check_key, service_key
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.catalog import NodeService, Weights
+from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
@@ -25,7 +27,6 @@ from pyconsul_agent.structs.raft import Configuration, Suffrage
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.wire import msgpack
 
-SERF_CHECK = "serfHealth"
 SERF_CHECK_NAME = "Serf Health Status"
 ALIVE_OUTPUT = "Agent alive and reachable"
 FAILED_OUTPUT = "Agent not live or unreachable"
@@ -66,6 +67,8 @@ class Reconciler:
         self._members = members
         self._holders: dict[str, str] = {}
         """Raft ID -> name of the member that has it. A renamed server keeps its ID; its old name lingers as left."""
+        self._unknown_since: dict[str, float] = {}
+        """The catalog nodes that gossip did not know at the last full reconcile, by folded name."""
 
     async def everyone(self, members: Sequence[Member]) -> None:
         """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
@@ -80,9 +83,20 @@ class Reconciler:
         for member in members:
             known.add(fold(member.name))
             await self.member(member)
-        for node in self._store().tables.nodes.scan():
-            if fold(node.node) not in known and self._serf_check(node.node) is not None:
-                await self._gone(node.node, MemberEventKind.REAP)
+        nodes = [node for node in self._store().tables.nodes.scan() if fold(node.node) not in known]
+        unknown = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
+        self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown}
+        for name, node in unknown.items():
+            await self._unknown(node, self._now() - self._unknown_since[name])
+
+    async def _unknown(self, node: Node, for_s: float) -> None:
+        """A server that has restarted knows no member that failed before, so the node may only be absent."""
+        if for_s >= patience_s(self._store(), node.node):
+            await self._gone(node.node, MemberEventKind.REAP)
+        elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
+            # compat: Consul deregisters it at once, which ends its sessions before their TTL.
+            self._log.event("member_failed", name=node.node)
+            await self._mark_failed(node.node, node.id, node.address)
 
     async def event(self, kind: MemberEventKind, member: Member) -> None:
         """Reconcile what a member event tells."""

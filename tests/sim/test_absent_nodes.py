@@ -1,0 +1,146 @@
+"""A session without `serfHealth` outlives an absence of its node, and ends when the node really leaves."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.server.leader.absence import UNKNOWN_S_MIN
+from pyconsul_agent.server.leader.loop import RECONCILE_INTERVAL_S
+from pyconsul_agent.structs.raft import Suffrage
+from tests.sim.test_cluster import another_leader, run_example
+
+NO_CHECKS = {"Checks": [], "NodeChecks": []}
+
+
+def peers(run):
+    """Raft ID -> whether it votes."""
+    return {each.id: each.suffrage == Suffrage.VOTER for each in run.cluster.leader.raft.configuration()[0].servers}
+
+
+async def sessions(run):
+    return {each["ID"] for each in await run.json(run.cluster.leader.name, "/v1/session/list")}
+
+
+async def names(run, path):
+    rows = await run.json(run.cluster.leader.name, path)
+    return {row["Node"] if isinstance(row["Node"], str) else row["Node"]["Node"] for row in rows}
+
+
+async def with_session(run, node, **options):
+    await run.cluster.until("three voters", lambda: sum(peers(run).values()) == 3, 30)
+    return await run.session(node.name, **NO_CHECKS, **options)
+
+
+async def removed(run, server):
+    """Kill a server, and wait until autopilot has removed it and has looked twice more."""
+    identity = server.agent.node_id
+    server.kill()
+    await run.cluster.until("it is out of raft", lambda: identity not in peers(run), 40)
+    await asyncio.sleep(21)
+
+
+@pytest.mark.parametrize("ttl", ["120s", ""])
+def test_a_server_that_autopilot_removed_returns_to_its_vote_and_its_lock(ttl):
+    async def scenario(run):
+        holder = run.follower()
+        lasting = await with_session(run, holder, TTL=ttl)
+        await run.session(holder.name)
+        assert (await run.ask(holder.name, "PUT", f"/v1/kv/primary?acquire={lasting}")).body.strip() == b"true"
+        await removed(run, holder)
+        assert await sessions(run) == {lasting}
+        assert run.cluster.leader.statuses()[holder.name] == "failed"
+        others = {each.name for each in run.cluster.servers} - {holder.name}
+        assert await names(run, "/v1/health/service/consul?passing") == others
+        holder.start()
+        await run.cluster.until("it votes again", lambda: sum(peers(run).values()) == 3, 40)
+        assert (await run.json(holder.name, "/v1/kv/primary"))[0]["Session"] == lasting
+        assert await names(run, "/v1/health/service/consul?passing") == {*others, holder.name}
+
+    run_example(scenario)
+
+
+def test_a_server_whose_sessions_all_ask_for_its_health_is_made_left():
+    async def scenario(run):
+        await with_session(run, run.nodes["client1"])
+        await run.session((holder := run.follower()).name)
+        await removed(run, holder)
+        assert run.cluster.leader.statuses()[holder.name] == "left"
+        assert holder.name not in await names(run, "/v1/catalog/nodes")
+
+    run_example(scenario)
+
+
+def test_the_next_leader_keeps_the_session_and_lets_the_server_go_when_it_has_ended():
+    async def scenario(run):
+        holder, old = run.follower(), run.cluster.leader
+        lasting = await with_session(run, holder, TTL="30s")
+        await removed(run, holder)
+        await old.process.call(old.raft.transfer_leadership)
+        new = await another_leader(run, old)
+        await asyncio.sleep(50)
+        assert await sessions(run) == {lasting}
+        await run.cluster.until("it is left", lambda: new.statuses()[holder.name] == "left", 25)
+        await asyncio.sleep(1)
+        assert await sessions(run) == set()
+        assert holder.name not in await names(run, "/v1/catalog/nodes")
+
+    run_example(scenario)
+
+
+@pytest.mark.parametrize("how", ["leave", "force-leave", "force-leave -prune", "reaping"])
+def test_a_server_that_really_leaves_ends_its_sessions(how):
+    async def scenario(run):
+        holder = run.follower()
+        lasting = await with_session(run, holder)
+        if how == "leave":
+            await holder.leave()
+        else:
+            await removed(run, holder)
+            assert await sessions(run) == {lasting}
+        if how == "reaping":
+            await run.cluster.until("it is reaped", lambda: holder.name not in run.cluster.leader.statuses(), 120)
+        elif how != "leave":
+            path = f"/v1/agent/force-leave/{holder.name}{'?prune' if 'prune' in how else ''}"
+            assert (await run.ask("client1", "PUT", path)).status == 200
+        await asyncio.sleep(3)
+        assert await sessions(run) == set()
+
+    run_example(scenario, reconnect_timeout="90s")
+
+
+def test_a_replacement_under_the_same_name_gets_a_vote_and_ends_no_session():
+    async def scenario(run):
+        holder = run.follower()
+        lasting, former = await with_session(run, holder, TTL="120s"), holder.agent.node_id
+        await removed(run, holder)
+        run.replace(holder)
+        holder.start()
+        await run.cluster.until("it votes", lambda: sum(peers(run).values()) == 3, 60)
+        assert former not in peers(run)
+        assert (await run.json(holder.name, f"/v1/catalog/node/{holder.name}"))["Node"]["ID"] == holder.agent.node_id
+        assert await sessions(run) == {lasting}
+
+    run_example(scenario)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_leader_that_has_restarted_waits_for_a_node_that_it_never_met(returns):
+    async def scenario(run):
+        server, client = run.nodes["server1"], run.nodes["client1"]
+        await asyncio.sleep(2)
+        lasting = await run.session("client1", **NO_CHECKS)
+        await run.session("client1")
+        client.kill()
+        server.kill()
+        server.start()
+        await asyncio.sleep(UNKNOWN_S_MIN - 30)
+        assert "client1" not in server.statuses()
+        assert await sessions(run) == {lasting}
+        assert await names(run, "/v1/health/state/critical") == {"client1"}
+        if returns:
+            client.start()
+        await asyncio.sleep(40 + RECONCILE_INTERVAL_S)
+        assert await sessions(run) == ({lasting} if returns else set())
+        assert ("client1" in await names(run, "/v1/catalog/nodes")) == returns
+
+    run_example(scenario, servers=1)
