@@ -372,7 +372,7 @@ def make_dns(
     """The DNS interface. Raises ConfigError for a recursor that is no address."""
     return DNSServer(
         env.user_net,
-        node,
+        node.unheld,
         dns_config(options, tokens),
         env.clock,
         env.random,

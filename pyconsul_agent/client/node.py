@@ -10,6 +10,7 @@ from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.client.plain_reads import ClientReads
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
+from pyconsul_agent.client.unheld import UnheldCalls
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -109,6 +110,7 @@ class ClientNode(LanMember):
         )
         self._waits = SharedWaits(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
+        self.unheld = UnheldCalls(self._router, self._meter, config.datacenter)
         self._acls = self._make_acls(env, tokens or OwnTokens())
         self.tokens: TokenResolver = self._acls or Unrestricted()
         self._streams = Streams(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)

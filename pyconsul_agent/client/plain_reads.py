@@ -22,9 +22,10 @@ class ClientReads(SharedReads):
         super().__init__(pool, log, server=router.first, retries=router.retries, count=meter.own_calls)
         self.datacenter = datacenter
         self._bucket = bucket
+        self._router = router
 
     def forwards(self, stale: bool) -> bool:
-        return self._bucket.unlimited
+        return self._bucket.unlimited and (stale or not self._router.lacks_leader)
 
     def key(self, key: bytes, secret: str, stale: bool) -> None:
         return None

@@ -14,7 +14,16 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConsulError, NetError, NoServers, RPCError, RPCRateExceeded, UnknownMethod, Unsent
+from pyconsul_agent.errors import (
+    ConsulError,
+    NetError,
+    NoLeader,
+    NoServers,
+    RPCError,
+    RPCRateExceeded,
+    UnknownMethod,
+    Unsent,
+)
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import QueryOptions, SnapshotRequest
@@ -57,6 +66,8 @@ class Router:
         self._limit_log = LimitLog(clock.monotonic, log.warn, "RPC rate limit exceeded")
         self._list = ServerList(random)
         self._tasks = TaskOwner(log)
+        self.lacks_leader = False
+        """Whether a call has waited for a leader in vain, and no reply has told of one since."""
 
     @property
     def servers(self) -> tuple[ServerAddress, ...]:
@@ -84,8 +95,11 @@ class Router:
         if server is not None:
             self._pool.forget(server)
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Call a server. Raises RPCError with the text of the original; NoServers when none is known."""
+    async def call(self, method: Method[RequestT, ReplyT], request: RequestT, *, holds: bool = True) -> ReplyT:
+        """Call a server. Raises RPCError with the text of the original; NoServers when none is known.
+
+        Without `holds` it does not wait for a leader: each server is asked once.
+        """
         is_read = isinstance(request, QueryOptions)
         first_attempt = self._clock.monotonic()
         unreached: tuple[ServerAddress, ...] = ()
@@ -96,7 +110,10 @@ class Router:
                 raise NoServers
             self._count_call()
             try:
-                return await self._pool.call(server, method, request)
+                reply = await self._pool.call(server, method, request)
+                if self.lacks_leader and getattr(reply, "known_leader", False):
+                    self.lacks_leader = False
+                return reply
             except RPCError as error:
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
                 held_s = self._clock.monotonic() - first_attempt
@@ -105,6 +122,11 @@ class Router:
                     lacking += (server,)
                     if self._first_but(lacking):
                         continue
+                if not holds and (isinstance(error, NoLeader) or (lacking and isinstance(error, Unsent))):
+                    lacking += (server,)
+                    if self._first_but(lacking) and held_s < self._hold_timeout_s:
+                        continue
+                    raise
                 if isinstance(error, Unsent) and held_s < self._hold_timeout_s:
                     unreached += (server,)
                     if self._list.first not in (None, *unreached):
@@ -128,6 +150,8 @@ class Router:
     def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
         """Turn to another server after a failure; whether a call that began `held_s` ago is to be made again."""
         self._list.failed(server)
+        if isinstance(error, NoLeader) and held_s >= self._hold_timeout_s:
+            self.lacks_leader = True
         return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive, ask: AskSnapshot) -> SnapshotAnswer:

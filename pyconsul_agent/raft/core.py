@@ -392,6 +392,11 @@ class Raft:
         return self._s.commit_index
 
     @property
+    def caught_up_at(self) -> int:
+        """The first commit index since the start that was known to be the cluster's; 0 until then."""
+        return self._s.caught_up_at
+
+    @property
     def last_index(self) -> int:
         """Highest index of log or snapshot, durable or not."""
         return self._s.log.last

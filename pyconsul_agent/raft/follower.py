@@ -63,6 +63,8 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     vouched = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, vouched, s.log.last)
+    if not s.caught_up_at and commit == request.leader_commit_index and s.log.term(commit) == s.term:
+        s.caught_up_at = commit  # a new leader's commit index is behind until an entry of its own term is committed
     if s.unproven and commit >= s.unproven:
         s.unproven, s.settle = 0, True
     if commit > s.commit_index:

@@ -94,6 +94,7 @@ def advance_commit(s: State) -> bool:
         return False
     assert s.log.term(index) == s.term, (index, s.term)
     s.commit_index = index
+    s.caught_up_at = s.caught_up_at or index
     return True
 
 

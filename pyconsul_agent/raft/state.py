@@ -151,6 +151,8 @@ class State:
     bound_until: float = float("-inf")
     """Until then a leader's read lease may rest on our promise: no vote for others, no evidence against it."""
     commit_index: int = 0
+    caught_up_at: int = 0
+    """The first commit index since the start that was known to be the cluster's; 0 until then."""
     handed: int = 0
     """Highest index that went out in `committed`."""
     timer_at: float = 0.0

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Se
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.errors import RPCError, UnknownMember
+from pyconsul_agent.errors import NoLeader, RPCError, UnknownMember
 from pyconsul_agent.runtime.gossip.member import LanMember
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
 from pyconsul_agent.serf.consul import wan_name
@@ -33,6 +33,20 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
+class UnheldCalls:
+    """Reads that do not wait for a leader; those of DNS, whose clients give up within seconds."""
+
+    def __init__(self, dispatcher: Dispatcher, service: MeteredDispatch) -> None:
+        self._dispatcher = dispatcher
+        self._service = service
+
+    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """As `agent.delegate.Caller.call`."""
+        if self._dispatcher.would_hold(request):
+            raise NoLeader
+        return await self._service.call(method, request)
+
+
 class ServerDelegate(LanMember):
     """Implements `agent.delegate.Delegate` for server mode, but for its end, which `ServerNode` adds."""
 
@@ -53,6 +67,7 @@ class ServerDelegate(LanMember):
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
         self.writes = ServerWrites(core, dispatcher, service.limiter, tokens)
         self.rows = CatalogRows(core, dispatcher, service.limiter, tokens, self.reads)
+        self.unheld = UnheldCalls(dispatcher, service)
         self._config = core.config
         self._store = core.store
         self._raft = core.raft
@@ -133,7 +148,7 @@ class ServerDelegate(LanMember):
 
     def catalog_age_s(self) -> float | None:
         """How long ago this server's state was surely current; None when it cannot answer even stale reads."""
-        if not self._raft.settled:
+        if not (self._raft.settled and self._raft.has_caught_up):
             return None
         return 0.0 if self._raft.is_leader else self._raft.last_contact_s
 

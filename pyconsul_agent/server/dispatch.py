@@ -26,7 +26,7 @@ from pyconsul_agent.server.later_requests import AsksPeer, decode_call
 from pyconsul_agent.server.seams import AdmitLarge, Endpoint, Guarding
 from pyconsul_agent.structs.base import Duration, duration, record
 from pyconsul_agent.structs.methods import PEERING_IMPORTED, Method, Where
-from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, TxnReadResponse, WriteRequest
+from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
 from pyconsul_agent.structs.slices import LARGE, rows_in
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.call_fields import token_and_datacenter
@@ -39,7 +39,8 @@ RESTORING = "a snapshot is being restored"
 """Ours; the reference shows a restored state before anybody else has it."""
 LEADER = "leader"
 """The part of `stamp` that is who leads."""
-
+ELECTION_S = 2.0
+"""A leader that has crashed is replaced sooner than this, if there is a quorum."""
 
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
@@ -67,6 +68,7 @@ class Dispatcher:
     `is_leaving` says that this server is on its way out: calls that need the leader then fail at once, so that
     clients turn to another server. `settled` is False while the state here is a restored one that may yet be taken
     back: not even stale reads see it (P4). It has no default: left out by mistake, it would let such reads through.
+    `caught_up` is False while a server that has started still replays its log: stale reads go to the leader until then.
     `abroad` says what a request becomes that goes to another datacenter; `off` has services that are switched off, and
     what is said to those who call them. `admit_large` judges a caller before its large call is decoded.
     """
@@ -87,6 +89,7 @@ class Dispatcher:
         is_leaving: Callable[[], bool] = lambda: False,
         settled: Callable[[], bool],
         version: Callable[[str], int],
+        caught_up: Callable[[], bool] = lambda: True,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
@@ -104,6 +107,7 @@ class Dispatcher:
         self._is_leaving = is_leaving
         self._settled = settled
         self._version = version
+        self._caught_up = caught_up
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Answer a call of this very agent, without encoding it if it is answered here. Raises RPCError."""
@@ -176,8 +180,19 @@ class Dispatcher:
     def answers_reads(self, stale: bool) -> bool:
         """Whether a default or a stale read may be answered from the state as it is in this turn of the loop."""
         if stale:
-            return self._has_heard_a_leader and self._settled()
+            return self._has_state and self._settled()
         return self._consistency.holds() and not self._is_leaving()
+
+    def would_hold(self, request: object) -> bool:
+        """Whether a read would wait for a leader that no election under way is likely to bring."""
+        if self._leadership.leader_address or not isinstance(request, QueryOptions):
+            return False
+        if getattr(request, "datacenter", "") not in ("", self._datacenter) or (
+            request.allow_stale and self._has_state
+        ):
+            return False
+        since = self._leadership.last_contact_s
+        return since is None or since > ELECTION_S
 
     def forwards_reads(self) -> bool:
         """Whether default reads are for another server."""
@@ -246,16 +261,20 @@ class Dispatcher:
             return _Remote(await self._forwarder.to_datacenter(datacenter, method.name, body))
         if method.where not in (Where.FORWARD, Where.PRIMARY):
             return self._with_meta(method, await endpoint.run(request))
-        if method.is_read and request.allow_stale and self._has_heard_a_leader:
+        is_stale = method.is_read and request.allow_stale
+        if is_stale and self._has_state:
             if not self._settled():
                 raise RPCError(RESTORING)
             await self._consistency.before(request)
             return self._with_meta(method, await endpoint.run(request))
+        if is_stale and body is not None and not self._leadership.leader_address:
+            raise NoLeader  # compat: Consul holds it. Its sender asks again, and any other server may answer it
         return await self._at_leader(endpoint, request, body)
 
     @property
-    def _has_heard_a_leader(self) -> bool:
-        return self._leadership.is_leader or self._leadership.last_contact_s is not None
+    def _has_state(self) -> bool:
+        """Whether there is a state to answer stale reads from. compat: Consul needs only to have heard a leader."""
+        return (self._leadership.is_leader or self._leadership.last_contact_s is not None) and self._caught_up()
 
     async def _at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Answer here while leading, else pass to the leader; wait for one as long as the hold time-out."""
@@ -290,7 +309,7 @@ class Dispatcher:
         if not method.is_read:
             return self._with_meta(method, await endpoint.run(request))
         await consistency.before(request)
-        if not request.allow_stale and not consistency.ready():
+        if not (consistency.ready() or (request.allow_stale and self._caught_up())):
             raise NotProven
         try:
             reply = await endpoint.run(request)

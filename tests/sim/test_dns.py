@@ -100,3 +100,102 @@ def test_a_client_agent_with_a_cache_answers_while_no_server_is_left():
         await run.cluster.ready(60)
 
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"use_cache": True})
+
+
+AT_ONCE_S = 0.1
+NAMES = ("web.service.consul.", "ext.node.consul.", "web.query.consul.", "web.virtual.consul.")
+
+
+async def only_survivor(run):
+    """A follower, after the other servers were killed."""
+    await register(run, run.cluster.leader.name, 7)
+    await run.equal("server1", "server2", "server3")
+    left = run.follower()
+    for node in run.cluster.servers:
+        if node is not left:
+            node.kill()
+    return left
+
+
+async def fails_at_once(run, node):
+    for name in NAMES * 2:  # a question that came before takes another path
+        assert (await ask(run, node, name, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL, name
+
+
+@pytest.mark.parametrize("use_cache", [False, True])
+def test_a_survivor_that_was_restarted_fails_at_once_and_denies_nothing(use_cache):
+    async def scenario(run):
+        left = await only_survivor(run)
+        left.kill()
+        if not use_cache:
+            await fails_at_once(run, "client1")
+        left.start()
+        await run.cluster.until("it runs", lambda: left.running, 10)
+        for pause_s in (0, 1, 60):
+            await asyncio.sleep(pause_s)
+            for name in (left.name,) if use_cache else (left.name, "client1"):
+                await fails_at_once(run, name)
+        for node in run.cluster.servers:
+            if not node.running:
+                node.start()
+        await run.cluster.ready(60)
+        await run.alive()
+        assert [await addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
+
+    run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"use_cache": use_cache}, present_version="1.16.4")
+
+
+@pytest.mark.parametrize("config", [{"allow_stale": False}, {"max_stale": "5s"}], ids=["not stale", "too stale"])
+def test_questions_that_need_a_leader_do_not_wait_for_one_that_is_long_gone(config):
+    async def scenario(run):
+        left = await only_survivor(run)
+        await asyncio.sleep(6)
+        assert (await ask(run, "client1", NAMES[0])).rcode == dns.SERVFAIL  # the one that finds out
+        for name in (left.name, "client1"):
+            for asked in NAMES[:2] * 2:
+                assert (await ask(run, name, asked, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL
+        for node in run.cluster.servers:
+            if not node.running:
+                node.start()
+        await run.cluster.ready(60)
+        await run.alive()
+        assert [await addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
+
+    run_example(scenario, ports={"dns": DNS_PORT}, dns_config=config)
+
+
+def test_a_question_that_needs_a_leader_waits_for_an_election():
+    async def scenario(run):
+        await register(run, run.cluster.leader.name, 7)
+        left = run.follower()
+        run.cluster.leader.kill()
+        for _ in range(40):
+            assert await addresses(run, left.name) == [7]
+            await asyncio.sleep(0.02)
+
+    run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"allow_stale": False})
+
+
+@pytest.mark.parametrize("who", ["a follower", "a replacement", "all"])
+def test_a_server_that_replays_its_log_denies_no_name(who):
+    async def scenario(run):
+        for number in range(150):  # more than one message of raft holds
+            await run.put("server1", "key", str(number))
+        await register(run, run.cluster.leader.name, 7)
+        await run.equal("server1", "server2", "server3")
+        asked = run.follower()
+        restarted = run.cluster.servers if who == "all" else [asked]
+        for node in restarted:
+            node.kill()
+        if who == "a replacement":
+            run.replace(asked)
+        for node in restarted:
+            node.start()
+        await run.cluster.until("it runs", lambda: asked.running, 10)
+        async with asyncio.timeout(60):
+            while asked.server.catalog_age_s() is None:
+                await asyncio.sleep(0.001)
+        assert asked.server.rows.named(b"ext", "") is not None
+        assert await addresses(run, asked.name) == [7]
+
+    run_example(scenario, ports={"dns": DNS_PORT})

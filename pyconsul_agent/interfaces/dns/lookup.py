@@ -187,7 +187,10 @@ class Lookups:
         kind = CACHED.get(method.name)
         if kind is None or self._cache is None:
             return None
-        if kind.refreshed and self._is_local(getattr(request, "datacenter", "")):
+        datacenter = getattr(request, "datacenter", "")
+        if self._local is not None and datacenter == config.datacenter and self._local.catalog_age_s() is None:
+            return None  # a server that has just started has cached nothing, and the cache would wait for a leader
+        if kind.refreshed and self._is_local(datacenter):
             return None  # the server's own state is at least as new, and faster
         request = replace(request, max_age=duration(config.cache_max_age_s))
         reply: ReplyT = (await self._cache.get(kind, request)).value

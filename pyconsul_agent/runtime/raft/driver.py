@@ -241,6 +241,11 @@ class RaftNode:
         return self._disk.restored.is_set() and not (self.running and self._raft.unproven)
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether the state has been the cluster's at some time since the start."""
+        return 0 < self._raft.caught_up_at <= self._applier.index
+
+    @property
     def lease_valid(self) -> bool:
         """Whether a default read may be answered now (promise P3); ask in the turn that reads the state."""
         return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())

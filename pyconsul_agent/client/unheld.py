@@ -1,0 +1,53 @@
+"""Reads of a client agent that do not wait for a leader; those of DNS, whose clients give up within seconds."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from pyconsul_agent.client.router import Router
+from pyconsul_agent.errors import NoLeader, RPCRateExceeded
+from pyconsul_agent.structs.methods import STATUS_LEADER, Method
+from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions
+from pyconsul_agent.telemetry.meters import RPCMeter
+
+RequestT = TypeVar("RequestT")
+ReplyT = TypeVar("ReplyT")
+
+
+class UnheldCalls:
+    """Implements `agent.delegate.Caller`.
+
+    A server holds a default read until there is a leader. So once one was missing, such a read is preceded by the
+    question who leads, which is never held.
+    """
+
+    def __init__(self, router: Router, meter: RPCMeter, datacenter: str) -> None:
+        self._datacenter = datacenter
+        self._router = router
+        self._meter = meter
+
+    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """Call a server. Raises RPCError."""
+        router, failed, exceeded = self._router, True, False
+        try:
+            if router.lacks_leader and self._needs_leader(request):
+                await self._require_leader()
+            reply = await router.call(method, request, holds=False)
+            if isinstance(reply, QueryMeta) and not reply.known_leader:
+                router.lacks_leader = True
+            failed = False
+            return reply
+        except RPCRateExceeded:
+            exceeded = True
+            raise
+        finally:
+            self._meter.own_call(failed=failed, exceeded=exceeded)
+
+    def _needs_leader(self, request: object) -> bool:
+        is_here = getattr(request, "datacenter", "") in ("", self._datacenter)
+        return is_here and isinstance(request, QueryOptions) and not request.allow_stale
+
+    async def _require_leader(self) -> None:
+        if not await self._router.call(STATUS_LEADER, DCSpecificRequest(), holds=False):
+            raise NoLeader
+        self._router.lacks_leader = False
