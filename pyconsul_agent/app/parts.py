@@ -363,6 +363,7 @@ def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: Shortcu
         handshake_timeout_s=options.limits.https_handshake_timeout,
         timeouts=http_timeouts(options),
         shortcuts=shortcuts,
+        worker=env.blocking.worker("compression"),
     )
 
 

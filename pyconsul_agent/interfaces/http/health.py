@@ -105,12 +105,11 @@ class Health(CachingHandlers):
         nodes = () if asks_peer(request, self._defaults) else reply.nodes or ()
         passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
         each = _later_instance_json if self._defaults.presented.later_members else _instance_json
-        if len(nodes) > LARGE:
+        if len(nodes) > LARGE or rendering is None:
             rows = await paced(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=each)
         render = partial(_instances_json, nodes, passing, pretty, each)
-        body = render() if rendering is None else rendering.get((bool(nodes), passing, pretty), render)
-        return Response(200, body, JSON, headers)
+        return Response(200, rendering.get((bool(nodes), passing, pretty), render), JSON, headers)
 
     def _streamed(self, asked: ServiceSpecificRequest) -> bool:
         """Whether Consul would answer this from a subscription, which knows nothing of a leader.

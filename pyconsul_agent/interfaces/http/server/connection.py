@@ -28,13 +28,21 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, cut_off
+from pyconsul_agent.interfaces.http.server.compression import Compressor
 from pyconsul_agent.interfaces.http.server.forwarded import LastAnswer
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, bad, taken_whole
 from pyconsul_agent.interfaces.http.server.key_reads import names_one_key
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
-from pyconsul_agent.interfaces.http.server.rendering import CONTINUE, TOO_MANY, chunks, close_stream, rendered
+from pyconsul_agent.interfaces.http.server.rendering import (
+    CONTINUE,
+    TOO_MANY,
+    chunks,
+    close_stream,
+    is_packed,
+    rendered,
+)
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
@@ -61,6 +69,7 @@ class Shared(Protocol):
     log: Log
     cache: RequestCache
     answers: AnswerBatch
+    compressor: Compressor
     shortcuts: Shortcuts | None
     deadlines: Deadlines
     head_bytes_max: int
@@ -358,6 +367,8 @@ class Connection(TimedProtocol):
                         answered(response.status)
                     if stamp is not None and stamp != server.pipeline.stamp(target, item.headers):
                         stamp = None
+                    if response.stream is None and is_packed(response, item.headers.get("accept-encoding", "")):
+                        response.packed = await server.compressor.packed(response.body)
                 assert isinstance(response, Response)
                 self._answering = response
                 if self._job is not None and response.stream is None and self._job.waits_inline:
@@ -436,7 +447,7 @@ class Connection(TimedProtocol):
             await close_stream(response)
             return
         accepts = item.headers.get("accept-encoding", "") if isinstance(item, Head) else ""
-        async with contextlib.aclosing(chunks(response, accepts)) as pieces:
+        async with contextlib.aclosing(chunks(response, accepts, self._server.compressor)) as pieces:
             async for piece in pieces:
                 if piece:
                     self._transport.write(piece)

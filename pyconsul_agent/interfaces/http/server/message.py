@@ -11,6 +11,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import bounded
+from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import value
 from pyconsul_agent.structs.slices import LARGE, rows_in
@@ -143,6 +144,8 @@ class Request:
     """The body as it arrives, for routes that ask for it so; `body` is empty then."""
     who: ResolvedToken | None = None
     """Who asks. Known only for routes whose callers this agent judges itself."""
+    shared: SharedJSON | None = None
+    """For a blocking query, which others may be woken with."""
 
     def __repr__(self) -> str:
         return f"Request({self.method} from {self.remote})"  # path, parameters, headers and body may hold secrets
@@ -171,6 +174,8 @@ class Response:
     """Without a Date, as Go answers what is no HTTP; the body is the status line's text too."""
     http10: bool = False
     """For a request of HTTP/1.0, which Go answers in kind."""
+    packed: bytes = b""
+    """The body as gzip, if that has been made."""
 
 
 class HTTPError(Exception):
@@ -212,7 +217,13 @@ def json_response(
     `each` says how a row of a list is shown. A large answer is a stream, rendered in slices as the client takes it.
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
-    if rows_in(shown) > LARGE:
+    size, index = rows_in(shown), headers.get("X-Consul-Index")
+    if request.shared is not None and index and ROWS_MIN <= size <= ROWS_MAX and isinstance(shown, list | tuple):
+        made = request.shared.render((request.path, request.query.get("dc"), index), shown, size, pretty, each)
+        if isinstance(made, bytes):
+            return Response(status, made, JSON, headers)
+        return Response(status, b"", JSON, headers, made, finite=True)
+    if size > LARGE:
         pieces = gojson.pieces(shown, pretty=pretty, each=each)
         return Response(status, b"", JSON, headers, _in_turns(pieces), finite=True)
     return Response(

@@ -43,6 +43,7 @@ from pyconsul_agent.interfaces.http.server.message import (
     text_response,
 )
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
+from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
 from pyconsul_agent.structs.base import fill, record, value
 from pyconsul_agent.version import REFERENCE, Presented
 
@@ -119,6 +120,7 @@ class Pipeline:
         self.reads = reads
         self._datacenter = None if reads is None else reads.datacenter
         self.reloads = 0
+        self.shared = SharedJSON()
 
     def set_response_headers(self, headers: Mapping[str, str]) -> None:
         """Send these with every answer from now on (reload)."""
@@ -248,6 +250,8 @@ class Pipeline:
         handler = target.route.handler(request.method)
         assert handler is not None, "refused"
         began = self.now()
+        if request.query.pairs and request.query.waits:
+            fill(request, shared=self.shared)
         try:
             if target.route.access.looks_at_token:
                 if self._gate is None:

@@ -8,11 +8,13 @@ from http import HTTPStatus
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server.compression import (
     GZIP_BYTES_MIN,
+    Compressor,
+    GzipPieces,
     GzipStream,
     accepts_gzip,
     compressed_whole,
 )
-from pyconsul_agent.interfaces.http.server.message import Response
+from pyconsul_agent.interfaces.http.server.message import JSON, Response
 
 TOO_MANY = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n\r\n"
@@ -36,6 +38,13 @@ _heads = BoundedCache[Hashable, bytes](HEADS_MAX)
 """Heads by all that decides their bytes."""
 
 
+def is_packed(response: Response, accepts: str) -> bool:
+    """Whether a response goes out as gzip. `accepts` is the request's Accept-Encoding."""
+    if not accepts or (response.stream is None and len(response.body) < GZIP_BYTES_MIN):
+        return False
+    return accepts_gzip(accepts) and "Content-Encoding" not in response.headers
+
+
 def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str) -> tuple[bytes, bytes]:
     """An answer before and after the value of its Date header; of a stream all but the body.
 
@@ -44,15 +53,10 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
         extra, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
-        if accepts and accepts_gzip(accepts) and "Content-Encoding" not in response.headers:
+        if is_packed(response, accepts):
             extra += b"Content-Encoding: gzip\r\n"
-    elif (
-        len(response.body) >= GZIP_BYTES_MIN
-        and accepts
-        and accepts_gzip(accepts)
-        and "Content-Encoding" not in response.headers
-    ):
-        packed = compressed_whole(response.body)
+    elif is_packed(response, accepts):
+        packed = response.packed or compressed_whole(response.body)
         extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(packed)
         body = packed if body else b""
     else:
@@ -67,14 +71,15 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
     return head, b"\r\n%s\r\n%s" % (extra, body)
 
 
-async def chunks(response: Response, accepts: str) -> AsyncGenerator[bytes, None]:
+async def chunks(response: Response, accepts: str, compressor: Compressor) -> AsyncGenerator[bytes, None]:
     """The body of a stream as it goes onto the wire, its end included; the stream is closed with this generator."""
     assert response.stream is not None
-    packed = bool(accepts) and accepts_gzip(accepts) and "Content-Encoding" not in response.headers
-    packer = GzipStream() if packed else None
+    packer: GzipPieces | GzipStream | None = None
+    if is_packed(response, accepts):
+        packer = GzipPieces(compressor) if response.finite and response.content_type == JSON else GzipStream()
     try:
         async for chunk in response.stream:
-            data = packer.pack(chunk) if packer is not None else chunk
+            data = await packer.pack(chunk) if packer is not None else chunk
             # An empty chunk would end the body; yielded as nothing, it still lets the writer look around.
             yield b"%x\r\n%s\r\n" % (len(data), data) if data and not response.http10 else data
         tail = packer.finish() if packer is not None else b""

@@ -15,6 +15,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shares import Shares
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
+from pyconsul_agent.interfaces.http.server.compression import Compressor, OffLoop
 from pyconsul_agent.interfaces.http.server.connection import Connection, Recorder
 from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
@@ -48,8 +49,10 @@ class HTTPServer:
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
         shortcuts: ShortcutParts | None = None,
+        worker: OffLoop | None = None,
     ) -> None:
-        """`head_bytes_max` 0 is HEAD_BYTES_MAX."""
+        """`head_bytes_max` 0 is HEAD_BYTES_MAX. `worker` compresses large answers; without one the loop does."""
+        self.compressor = Compressor(worker)
         self.pipeline = pipeline
         self.recorder: Recorder | None = None
         self.log = log
@@ -117,6 +120,8 @@ class HTTPServer:
         self._handshakes.clear()
         ending = [connection.end(b"" if silently else STOPPING) for connection in list(self._connections)]
         await asyncio.gather(*(task for task in ending if task is not None), return_exceptions=True)
+        self.compressor.clear()
+        self.pipeline.shared.clear()
 
     @property
     def addresses(self) -> list[tuple[str, int]]:

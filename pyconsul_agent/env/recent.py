@@ -1,0 +1,79 @@
+"""What was made for one answer, kept for a moment: the watchers that one change has woken all need the same."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+from pyconsul_agent.env.pacing import Pacer
+
+KeyT = TypeVar("KeyT")
+ValueT = TypeVar("ValueT")
+
+KEPT_S = 5.0
+ENTRIES_MAX = 1024
+
+
+class Recent(Generic[KeyT, ValueT]):
+    """A cache that is bounded by time and by size. Its newest entry is kept whatever its size."""
+
+    def __init__(self, size_max: int) -> None:
+        self._size_max = size_max
+        self._entries: OrderedDict[KeyT, tuple[ValueT, int, float]] = OrderedDict()
+        """Value, size and end of each, the oldest first."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._in_work: dict[KeyT, asyncio.Event] = {}
+        """At most one for each caller of `once`."""
+        self._pacer = Pacer()
+        self.size = 0
+
+    def get(self, key: KeyT) -> ValueT | None:
+        """The value, if it is still kept."""
+        entry = self._entries.get(key)
+        return None if entry is None else entry[0]
+
+    def put(self, key: KeyT, value: ValueT, size: int) -> ValueT:
+        """Keep `value` for `KEPT_S`, and return it."""
+        loop = asyncio.get_running_loop()
+        if key in self._entries:
+            self.size -= self._entries.pop(key)[1]
+        while self._entries and (self.size + size > self._size_max or len(self._entries) >= ENTRIES_MAX):
+            self._drop_oldest()
+        self._entries[key] = (value, size, loop.time() + KEPT_S)
+        self.size += size
+        self._timer = self._timer or loop.call_later(KEPT_S, self._expire)
+        return value
+
+    async def once(self, key: KeyT, make: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]) -> ValueT:
+        """The value, made by the first who asks. If that one fails or is cancelled, the next one makes it."""
+        while (value := self.get(key)) is None and (done := self._in_work.get(key)) is not None:
+            await done.wait()
+            await self._pacer.turn()  # hundreds may have waited, and each has work to do with the value
+        if value is not None:
+            return value
+        done = self._in_work[key] = asyncio.Event()
+        try:
+            made = await make()
+        finally:
+            del self._in_work[key]
+            done.set()
+        return self.put(key, made, size(made))
+
+    def clear(self) -> None:
+        """Keep nothing, and no timer."""
+        self._entries.clear()
+        self.size = 0
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _drop_oldest(self) -> None:
+        self.size -= self._entries.popitem(last=False)[1][1]
+
+    def _expire(self) -> None:
+        loop = asyncio.get_running_loop()
+        while self._entries and next(iter(self._entries.values()))[2] <= loop.time():
+            self._drop_oldest()
+        self._timer = loop.call_later(KEPT_S, self._expire) if self._entries else None
