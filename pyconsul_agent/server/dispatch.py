@@ -20,6 +20,7 @@ from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import DecodeError, NoLeader, NotLeader, RaftError, RPCError, Unsent
+from pyconsul_agent.runtime.rpc.equal_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import AsksPeer, decode_call
@@ -30,7 +31,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryO
 from pyconsul_agent.structs.slices import LARGE, rows_in
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.call_fields import token_and_datacenter
-from pyconsul_agent.wire.sliced import decode_in_steps, encode_in_steps
+from pyconsul_agent.wire.sliced import encode_in_steps
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -90,6 +91,7 @@ class Dispatcher:
         settled: Callable[[], bool],
         version: Callable[[str], int],
         caught_up: Callable[[], bool] = lambda: True,
+        replies: EqualReplies | None = None,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
@@ -108,6 +110,7 @@ class Dispatcher:
         self._settled = settled
         self._version = version
         self._caught_up = caught_up
+        self._replies = replies or EqualReplies()
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Answer a call of this very agent, without encoding it if it is answered here. Raises RPCError."""
@@ -119,7 +122,7 @@ class Dispatcher:
         if not isinstance(outcome, _Remote):
             return outcome  # type: ignore[no-any-return]
         try:
-            return await paced(decode_in_steps(method.reply, outcome.body))
+            return await self._replies.decode(method, request, outcome.body)
         except DecodeError as error:
             raise RPCError(netrpc.call_failed(netrpc.decoder_failed(error.reason))) from error
 

@@ -102,7 +102,7 @@ class ServerNode(ServerDelegate):
             off={} if config.acl else {"ACL": ACLS_OFF},
             datacenter=config.datacenter, primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._leaving, settled=lambda: core.raft.settled, version=core.store.version,
-            caught_up=lambda: core.raft.has_caught_up,
+            caught_up=lambda: core.raft.has_caught_up, replies=core.pool.equal_replies,
         )  # fmt: skip
         self._bootstrapper = Bootstrapper(
             core.raft, core.pool, log,

@@ -13,12 +13,12 @@ from typing import NamedTuple, TypeVar
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, RPCError
 from pyconsul_agent.runtime.rpc.decoded_replies import DecodedReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.runtime.rpc.equal_replies import EqualReplies
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.structs.base import seconds
@@ -26,7 +26,7 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import WAIT_MAX
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
-from pyconsul_agent.wire.sliced import LARGE_BYTES, decode_in_steps
+from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -87,6 +87,7 @@ class RPCPool:
         self._tasks = TaskOwner(log)
         self._reaping = False
         self._replies = DecodedReplies()
+        self.equal_replies = EqualReplies()
         self._closed = False
 
     @cached_property
@@ -108,9 +109,9 @@ class RPCPool:
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
         data = await self.call_raw(server, method.name, body, timeout_s, shared=method.is_shared)
         try:
-            if len(data) > LARGE_BYTES:
-                return await paced(decode_in_steps(method.reply, data))
-            if method.is_shared and not blocks:
+            if blocks or len(data) > LARGE_BYTES:
+                return await self.equal_replies.decode(method, request, data)
+            if method.is_shared:
                 return self._replies.decode(method, body, data)
             return msgpack.decode(method.reply, data)
         except DecodeError as error:
@@ -160,6 +161,7 @@ class RPCPool:
             session.connection.end()
         await self._tasks.close()
         self._sessions.clear()
+        self.equal_replies.clear()
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
