@@ -13,6 +13,8 @@ T = TypeVar("T")
 
 PER_ITERATION = 4
 WAKES_PER_ITERATION = 64
+ROWS_PER_WAKE = 32
+"""A sleeper that will read more rows counts as one more for each so many."""
 
 
 class Pacer:
@@ -44,20 +46,20 @@ class WakeQueue:
     """Wakes at most `WAKES_PER_ITERATION` sleepers in an iteration, in order; the first ones without delay."""
 
     def __init__(self) -> None:
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._waiting: deque[tuple[Callable[[], None], int]] = deque()
         self._woken = 0
 
-    def wake(self, sleeper: Callable[[], None]) -> None:
+    def wake(self, sleeper: Callable[[], None], rows: int = 0) -> None:
         """Call `sleeper`, now or in a later iteration."""
         if self._woken >= WAKES_PER_ITERATION:
-            self._waiting.append(sleeper)
+            self._waiting.append((sleeper, rows))
             return
         if not self._woken:
             asyncio.get_running_loop().call_soon(self._next_iteration)
-        self._woken += 1
+        self._woken += 1 + rows // ROWS_PER_WAKE
         sleeper()
 
     def _next_iteration(self) -> None:
         self._woken = 0
         while self._waiting and self._woken < WAKES_PER_ITERATION:
-            self.wake(self._waiting.popleft())
+            self.wake(*self._waiting.popleft())

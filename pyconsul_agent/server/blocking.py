@@ -18,7 +18,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, fill, seconds
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
-from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.structs.slices import Steps, rows_in
 
 JITTER_FRACTION = 16
 
@@ -66,16 +66,17 @@ class Threshold:
 class _Sleeper:
     """A blocked read. `done` is True when something it looked at has changed, False when its time is over."""
 
-    __slots__ = ("_queue", "done")
+    __slots__ = ("_queue", "_rows", "done")
 
-    def __init__(self, queue: WakeQueue) -> None:
+    def __init__(self, queue: WakeQueue, rows: int = 0) -> None:
+        self._rows = rows
         self._queue: WakeQueue | None = queue
         self.done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     def __call__(self) -> None:
         queue, self._queue = self._queue, None
         if queue is not None:
-            queue.wake(self._wake)
+            queue.wake(self._wake, self._rows)
 
     def _wake(self) -> None:
         if not self.done.done():
@@ -135,7 +136,7 @@ class Blocking:
                 reply, is_outdated = await self._in_slices(reply, watch)
             if threshold.passed(max(1, reply.index), found(reply)) or not waits:
                 return self.finish(reply)
-            sleeper = _Sleeper(self._wakes)
+            sleeper = _Sleeper(self._wakes, rows_in(reply))
             token = self._store.watchers.register(watch, sleeper)
             if token is None:
                 return self.finish(reply)

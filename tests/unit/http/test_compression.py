@@ -1,0 +1,82 @@
+"""Where bodies are compressed, and what is kept of them."""
+
+import asyncio
+import gzip
+import random
+
+import pytest
+
+from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
+from pyconsul_agent.env.recent import KEPT_S, Recent
+from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
+from testbed.loops import run_sim
+
+LARGE = random.Random(1).randbytes(ON_LOOP_BYTES_MAX + 1)
+
+
+class Worker:
+    """Takes a second for each job."""
+
+    def __init__(self):
+        self.jobs = 0
+
+    async def __call__(self, work):
+        self.jobs += 1
+        await asyncio.sleep(1)
+        return work()
+
+
+@pytest.mark.parametrize(("size", "jobs"), [(ON_LOOP_BYTES_MAX, 0), (ON_LOOP_BYTES_MAX + 1, 1)])
+def test_only_a_large_body_goes_to_the_worker_and_equal_ones_once(size, jobs):
+    async def scenario(world):
+        compressor = Compressor(worker := Worker())
+        packed = await asyncio.gather(*(compressor.packed(bytes(size)) for _ in range(10)))
+        assert ([gzip.decompress(each) for each in packed], worker.jobs) == ([bytes(size)] * 10, jobs)
+
+    run_sim(1, scenario)
+
+
+def test_those_who_wait_get_their_answer_when_the_first_has_gone():
+    async def scenario(world):
+        compressor = Compressor(worker := Worker())
+        first, *others = (asyncio.create_task(compressor.packed(LARGE)) for _ in range(4))
+        await asyncio.sleep(0.5)
+        first.cancel()
+        assert [gzip.decompress(each) for each in await asyncio.gather(*others)] == [LARGE] * 3
+        assert worker.jobs == 2
+
+    run_sim(1, scenario)
+
+
+@pytest.mark.parametrize("pieces", [[], [b""], [b"[", LARGE, b"", LARGE, b"]"]], ids=["none", "empty", "several"])
+def test_pieces_that_are_compressed_by_themselves_are_one_gzip_stream(pieces):
+    async def scenario(world):
+        packer = GzipPieces(Compressor(Worker()))
+        packed = [await packer.pack(piece) for piece in pieces]
+        assert gzip.decompress(b"".join(packed) + packer.finish()) == b"".join(pieces)
+
+    run_sim(1, scenario)
+
+
+def test_what_is_kept_is_bounded_by_size_and_by_time():
+    async def scenario(world):
+        recent = Recent(10)
+        for key in "abca":
+            recent.put(key, key.upper(), 4)
+        assert ([recent.get(key) for key in "abc"], recent.size) == (["A", None, "C"], 8)
+        await asyncio.sleep(2 * KEPT_S)
+        assert (recent.get("a"), recent.size) == (None, 0)
+
+    run_sim(1, scenario)
+
+
+def test_fewer_watchers_of_many_rows_are_woken_in_a_turn():
+    async def scenario(world):
+        queue, woken = WakeQueue(), []
+        for _ in range(WAKES_PER_ITERATION):
+            queue.wake(lambda: woken.append(None), rows=7 * ROWS_PER_WAKE)
+        assert len(woken) == WAKES_PER_ITERATION // 8
+        await asyncio.sleep(1)
+        assert len(woken) == WAKES_PER_ITERATION
+
+    run_sim(1, scenario)
