@@ -29,6 +29,9 @@ class Recent(Generic[KeyT, ValueT]):
         self._pacer = Pacer()
         self.size = 0
 
+    def __contains__(self, key: KeyT) -> bool:
+        return key in self._entries or key in self._in_work
+
     def get(self, key: KeyT) -> ValueT | None:
         """The value, if it is still kept."""
         entry = self._entries.get(key)

@@ -94,7 +94,7 @@ def test_a_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
             answers = await woken(run, node, "/v1/kv/ring?wait=1m", secrets, change)
             assert [answer[0]["Value"] for answer in answers] == values[-1:] * WATCHERS
             assert (work["json"], work["gzip"]) == (1, 1), node
-            assert work["decode"] <= 2, node  # the watchers of one token are given the reply of a second call
+            assert work["decode"] == (node != run.cluster.leader.name), node
 
     run_example(scenario, acl=ACL)
 

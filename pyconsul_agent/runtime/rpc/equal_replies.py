@@ -28,12 +28,17 @@ class EqualReplies:
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """The reply `data` to `request`, in slices if it is large. Raises DecodeError."""
         blocks = method.is_shared and getattr(request, "min_query_index", 0)
-        if not blocks or not REPLY_BYTES_MIN <= len(data) <= KEPT_BYTES_MAX:
+        if not (blocks or self.has(method, data)) or not REPLY_BYTES_MIN <= len(data) <= KEPT_BYTES_MAX:
             return await paced(decode_in_steps(method.reply, data))
         reply: ReplyT = await self._replies.once(
             (method.name, data), lambda: paced(decode_in_steps(method.reply, data)), lambda _: len(data)
         )
         return reply
+
+    def has(self, method: Method[Any, Any], data: bytes) -> bool:
+        """Whether this reply is kept, as it mostly is when `shared_waits` asks a second time."""
+        is_likely = self._replies.size and REPLY_BYTES_MIN <= len(data) <= KEPT_BYTES_MAX
+        return bool(is_likely) and (method.name, data) in self._replies
 
     def clear(self) -> None:
         """Keep nothing."""

@@ -109,7 +109,7 @@ class RPCPool:
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
         data = await self.call_raw(server, method.name, body, timeout_s, shared=method.is_shared)
         try:
-            if blocks or len(data) > LARGE_BYTES:
+            if blocks or len(data) > LARGE_BYTES or self.equal_replies.has(method, data):
                 return await self.equal_replies.decode(method, request, data)
             if method.is_shared:
                 return self._replies.decode(method, body, data)
