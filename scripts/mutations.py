@@ -42,6 +42,7 @@ SUITES = {
     "moves": ("gossip/test_serf_search", "server/test_addresses", "gossip/test_serf_consul", "../sim/test_named_moves"),
     "absence": ("../sim/test_absent_nodes",),
     "dns": ("../sim/test_dns",),
+    "kept": ("../sim/test_restarted_checks",),
     "walk": ("../sim/test_acl_walk",),
     "hidden": ("../sim/test_acl_hidden_rows",),
     "names": ("../sim/test_acl_names",),
@@ -197,6 +198,8 @@ MUTANTS = (
     Mutant("autopilot_ends_the_sessions_of_an_absent_server", "server/leader/autopilot.py", "if not self._has_sessions(name):", "if True:", "absence"),
     Mutant("restarted_leader_ends_the_sessions_of_an_absent_node", "server/leader/reconcile.py", "if for_s >= patience_s(self._store(), node.node):", "if True:", "absence"),
     Mutant("names_denied_from_a_half_replayed_log", "runtime/raft/driver.py", "return 0 < self._raft.caught_up_at <= self._applier.index", "return True", "dns"),
+    Mutant("old_status_of_a_check_kept", "agent/checks/kept.py", "if 0 <= self._clock.wall_ns() - written_ns <= AGE_S_MAX * NANOSECONDS_PER_SECOND:", "if True:", "kept"),
+    Mutant("status_kept_for_another_definition", "agent/checks/kept.py", "replace(check, check_id=row.check_id)", "row.check_id", "kept"),
     Mutant("autopilot_removes_the_majority", "server/leader/standing.py", "allowed = (voters - 1) // 2", "allowed = voters", "server"),
     # --- the journal of changes ---------------------------------------------------------------------------------
     Mutant("journal_takes_replayed_keys_again", "server/history/journal.py", "if new.modify_index > self._known:", "if True:", "journal"),

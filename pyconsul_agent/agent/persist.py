@@ -35,6 +35,8 @@ SET_ASIDE = ".corrupt"
 LOCAL, REMOTE = "local", "remote"
 """Where a definition came from: the agent itself or its configuration, or HTTP."""
 LOCK_FILE = "agent.lock"
+STATUSES_FILE = "check-statuses.json"
+"""Not under `checks/`, where Consul and earlier releases take every file for a definition."""
 
 
 def lock_data_dir(files: Files, data_dir: str) -> Callable[[], None]:
@@ -250,6 +252,27 @@ class Persistence:
             self._remove("checks/state", check_id)
             return None
         return state
+
+    async def save_statuses(self, now_ns: int, statuses: Mapping[str, str]) -> None:
+        """Keep the statuses of `checks.kept`. They are no promise: not synced, and a failure is only logged."""
+        if not self._dir:
+            return
+        path, data = f"{self._dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})
+        try:
+            await self._worker(lambda: self._files.write_atomic(path, data, mode=0o600, sync=False, sync_folder=False))
+        except OSError as error:
+            self._log.warn("Statuses of checks cannot be kept on disk", path=path, error=str(error))
+
+    def load_statuses(self) -> tuple[int, dict[str, str]]:
+        """What `save_statuses` was given last; nothing if that cannot be read, as after a power failure."""
+        path = f"{self._dir}/{STATUSES_FILE}"
+        try:
+            if self._dir and self._files.exists(path):
+                body = self._object(path)
+                return int(body["Written"]), dict(body["Statuses"])
+        except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+            self._log.warn("Unreadable statuses of checks ignored", path=path, error=str(error))
+        return 0, {}
 
     def services(self) -> list[SavedService]:
         """Every service that was kept; corrupt files are named in the log and set aside."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -10,6 +11,7 @@ from typing import Any, TypeVar
 from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks import exposed
+from pyconsul_agent.agent.checks.kept import FIRST_RUN_S, KeptStatuses, digest
 from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.runners import (
     Result,
@@ -115,6 +117,7 @@ class Registry:
         self._stopped = False
         self._rollbacks = Rollbacks()
         self.exposed = exposed.ExposedChecks(state, self._definitions, expose_ports, log)
+        self.kept = KeptStatuses(state, self._definitions, persistence, tools.clock)
         state.watch(self._wake_aliases)
 
     # --- life -------------------------------------------------------------------------------------------------
@@ -135,7 +138,9 @@ class Registry:
 
     async def stop(self) -> None:
         """Stop every runner, and start none any more: HTTP still answers while the agent shuts down."""
-        self._stopped = True
+        was_running, self._stopped = not self._stopped, True
+        if was_running:
+            await self.kept.write()
         for identity in list(self._runners):
             self._stop_runner(identity)
         for handle in self._deferrals.values():
@@ -198,7 +203,7 @@ class Registry:
             row = definitions.row(check, self.state.node.name, service_id=service.id, of_service=True)
             row = definitions.timed(row, check) if self._settings.shows_timing else row
             before = present.get(check.check_id)
-            if before is not None:
+            if before is not None and not self.kept.is_unconfirmed(row.check_id):
                 row = replace(row, status=before.status, output=before.output)
             self._note_check(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
@@ -240,6 +245,7 @@ class Registry:
         self._rollbacks.settle(("service", identity))
         for check in self.state.checks_of(identity):
             self._rollbacks.settle(("check", check.check_id))
+            self.kept.forget(check.check_id)
             self._stop_runner(check.check_id)
             self._persistence.remove_check(check.check_id)
         self._persistence.remove_service(identity)
@@ -251,11 +257,15 @@ class Registry:
     # --- checks -----------------------------------------------------------------------------------------------
 
     def add_check(self, check: CheckType, *, service_id: str = "", token: str = "", from_config: bool = False) -> None:
-        """Add or replace a check of the node or of a service. Raises ValueError."""
+        """Add or replace a check of the node or of a service; an unchanged one keeps its status. Raises ValueError."""
         self._admit(check, from_config)
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
         row = definitions.row(check, self.state.node.name, service_id=service_id, from_config=from_config)
+        before, known = self.state.check(row.check_id), self._definitions.get(row.check_id)
+        is_same = before is not None and known is not None and digest(known, before) == digest(check, row)
+        if before is not None and is_same and not self.kept.is_unconfirmed(row.check_id):
+            row = replace(row, status=before.status, output=before.output)
         self._note_check(row.check_id)
         self._put_check(row, check, token, from_config=from_config, persist=True)
 
@@ -279,9 +289,12 @@ class Registry:
         saved = None
         if check is not None and check.ttl > 0:
             now_unix = self._tools.clock.wall_ns() // 1_000_000_000
-            saved = self._persistence.load_state(identity, now_unix) if not persist else None
+            is_restored = not persist or self.kept.knows(check, row)
+            saved = self._persistence.load_state(identity, now_unix) if is_restored else None
             if saved is not None:
                 row = replace(row, status=saved.status, output=saved.output)
+        elif check is not None:
+            row = self.kept.restored(check, row)
         self.state.add_check(row, token, from_config=from_config, now=self._tools.clock.boottime())
         if persist and not from_config:
             self._persistence.save_check(row, check, token, source=REMOTE if check is not None else LOCAL)
@@ -295,6 +308,7 @@ class Registry:
     def remove_check(self, identity: str) -> bool:
         """Remove a check; False if there is none."""
         self._rollbacks.settle(("check", identity))
+        self.kept.forget(identity)
         self._stop_runner(identity)
         self._persistence.remove_check(identity)
         return self.state.remove_check(identity)
@@ -378,6 +392,7 @@ class Registry:
     def unload(self) -> Before:
         """Take everything out, but not from disk. Gives what `carry_over` wants."""
         services, checks = self.state.entries()
+        checks = {identity: entry for identity, entry in checks.items() if not self.kept.is_unconfirmed(identity)}
         before = Before(services, checks, {identity: timer.last_output for identity, timer in self._ttl.items()})
         for identity in list(self._runners):
             self._stop_runner(identity)
@@ -450,7 +465,8 @@ class Registry:
         if kinds_of(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
             probe = self.exposed.probe(check, lambda routed: probe_of(routed, self._tools, limit))
-            return run_probe(check, probe, self._report, self._tools.random)
+            first_s_max = FIRST_RUN_S if self.kept.is_unconfirmed(identity) else math.inf
+            return run_probe(check, probe, self._report, self._tools.random, first_s_max=first_s_max)
         if check.alias_node:
             return run_remote_alias(
                 check,
@@ -494,7 +510,8 @@ class Registry:
             task.cancel()
 
     def _report(self, identity: str, status: str, output: str) -> None:
-        defer = self._settings.update_interval_s > 0
+        defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
+        self.kept.confirm(identity)
         now = self._tools.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=defer):
             interval = self._settings.update_interval_s

@@ -187,7 +187,9 @@ class Agent:
         self._log.info(options.presented.summary)
         with locating(options.origins):
             watches = understood(options.watches, self._env.environ, log=self._log)
+            self._registry.kept.load()
             load(self._registry, Definitions(options.services, options.checks))
+        self._tasks.start(self._registry.kept.run(), "statuses of checks")
         await self._recover()
         if options.auto_encrypt.tls:
             await self._encrypt()

@@ -1,0 +1,143 @@
+"""Statuses of checks that outlive a quick restart of the agent, so that its instances stay in the answers.
+
+A file has the status of each check that is not critical, a digest of its definition, and the time of writing. It is
+written after each change, every `REFRESH_S` for the sake of a kill, and at a stop. Only a status that a run or a word
+has given in the life of the writer is in it, so restarts in a row cannot hand one on.
+
+compat: in Consul every check but a TTL check begins critical.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from pyconsul_agent.agent.checks.status import PASSING, WARNING
+from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.persist import Persistence
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.timeouts import sleep, timeout_at
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.wire.go import gojson
+
+AGE_S_MAX = 30.0
+"""An older file says nothing."""
+REFRESH_S = 10.0
+PAUSE_S = 0.25
+"""Between two writes."""
+FIRST_RUN_S = 1.0
+"""Checks with a kept status have their first runs spread over this time."""
+OUTPUT = "Status from before the agent's restart; the check is running"
+
+
+def digest(check: CheckType, row: HealthCheck) -> str:
+    """Equal for equal definitions of a check of the same service, also after a round trip through its file."""
+    return hashlib.sha256(gojson.encode([row.service_id, replace(check, check_id=row.check_id)])).hexdigest()[:32]
+
+
+class KeptStatuses:
+    """Of one registry, whose `definitions` of running checks it reads."""
+
+    def __init__(
+        self, state: LocalState, definitions: Mapping[str, CheckType], persistence: Persistence, clock: Clock
+    ) -> None:
+        self._state = state
+        self._definitions = definitions
+        self._persistence = persistence
+        self._clock = clock
+        self._before: dict[str, str] = {}
+        """Digest -> status, as the file was found, while the agent loads its checks."""
+        self._unconfirmed: dict[str, tuple[str, str]] = {}
+        """Digest and kept status of the checks that have given no result yet."""
+        self._loaded_at = 0.0
+        self._confirmed: dict[str, tuple[CheckType, str]] = {}
+        """The definition, with its digest, under which each check gave its last result."""
+        self._written: dict[str, str] = {}
+        self._changed = asyncio.Event()
+
+    # --- at the start -------------------------------------------------------------------------------------------
+
+    def load(self) -> None:
+        """Before the checks of the configuration and of the data directory are added."""
+        self._loaded_at = self._clock.boottime()
+        written_ns, self._written = self._persistence.load_statuses()
+        if 0 <= self._clock.wall_ns() - written_ns <= AGE_S_MAX * NANOSECONDS_PER_SECOND:
+            self._before = {key: status for key, status in self._written.items() if status in (PASSING, WARNING)}
+
+    def knows(self, check: CheckType, row: HealthCheck) -> bool:
+        """Whether the file has a status for a check that is defined so."""
+        return bool(self._before) and digest(check, row) in self._before
+
+    def restored(self, check: CheckType, row: HealthCheck) -> HealthCheck:
+        """The row of a check that the agent runs itself, with its kept status if there is one."""
+        kept = self._unconfirmed.pop(row.check_id, None)
+        if kept is None and not self._before:
+            return row
+        key = digest(check, row)
+        status = kept[1] if kept is not None and kept[0] == key else self._before.get(key)
+        if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
+            return row
+        self._unconfirmed[row.check_id] = key, status
+        return replace(row, status=status, output=OUTPUT)
+
+    def is_unconfirmed(self, identity: str) -> bool:
+        """Whether a check has a kept status, and no result yet."""
+        return identity in self._unconfirmed
+
+    # --- while the agent runs -----------------------------------------------------------------------------------
+
+    def confirm(self, identity: str) -> None:
+        """A check has given a result."""
+        self._unconfirmed.pop(identity, None)
+        check, row = self._definitions.get(identity), self._state.check(identity)
+        if check is None or row is None:
+            return
+        known = self._confirmed.get(identity)
+        if known is None or known[0] is not check:
+            self._confirmed[identity] = check, digest(check, row)
+            self._changed.set()
+
+    def forget(self, identity: str) -> None:
+        """A check is gone, or is another one now."""
+        self._unconfirmed.pop(identity, None)
+        self._confirmed.pop(identity, None)
+
+    async def run(self) -> None:
+        """Keep the file current, until cancelled. What is registered from now on gets no status from it."""
+        loop = asyncio.get_running_loop()
+        self._before, refresh_at = {}, loop.time() + REFRESH_S
+        self._state.watch(self._wake)
+        try:
+            while True:
+                with suppress(TimeoutError):
+                    async with timeout_at(refresh_at if self._written else None):
+                        await self._changed.wait()
+                self._changed.clear()
+                if await self.write(is_due=loop.time() >= refresh_at):
+                    refresh_at = loop.time() + REFRESH_S
+                await sleep(PAUSE_S)
+        finally:
+            self._state.unwatch(self._wake)
+
+    def _wake(self, service_id: str) -> None:
+        self._changed.set()
+
+    async def write(self, *, is_due: bool = True) -> bool:
+        """Write the file if its statuses have changed, or else if its time `is_due` to be renewed; whether it did."""
+        statuses = {}
+        for identity, (check, key) in list(self._confirmed.items()):
+            row = self._state.check(identity)
+            if row is None or self._definitions.get(identity) != check:
+                del self._confirmed[identity]
+            elif row.status in (PASSING, WARNING):
+                statuses[key] = row.status
+        if statuses != self._written or (statuses and is_due):
+            await self._persistence.save_statuses(self._clock.wall_ns(), statuses)
+            self._written = statuses
+            return True
+        return False

@@ -1,0 +1,194 @@
+"""A client agent that restarts within seconds keeps its passing instances, and nothing that it has not seen pass."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.agent.checks.kept import AGE_S_MAX, FIRST_RUN_S, OUTPUT
+from pyconsul_agent.agent.persist import STATUSES_FILE
+from pyconsul_agent.config import build
+from pyconsul_agent.env.base import serve_streams
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.disk import SimFiles
+from tests.sim.single import send, with_agents
+
+SECRET = "00000000-0000-4000-8000-000000000001"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": SECRET, "default": SECRET}}
+CHECK = {"http": "http://10.0.0.99/", "interval": "60s", "timeout": "5s", "success_before_passing": 3}
+SERVICE = {"name": "web", "check": CHECK}
+
+
+class Web:
+    """What the check asks. It answers with `status` after two seconds, so that a kept status can be seen."""
+
+    def __init__(self, run):
+        self.status, self.asked = 200, 0
+        self._process = run.world.process("10.0.0.99", self._main)
+
+    async def _main(self, env):
+        await serve_streams(env.net, self._answer, "0.0.0.0", 80)
+        await asyncio.Event().wait()
+
+    async def _answer(self, reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        self.asked += 1
+        await asyncio.sleep(2)
+        writer.write(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % self.status)
+        writer.close()
+
+    def end(self):
+        self._process.kill()
+
+
+def with_web(scenario, **flags):
+    async def whole(run):
+        web = Web(run)
+        await scenario(run, web)
+        web.end()
+
+    with_agents(whole, **flags)
+
+
+def for_http(block):
+    """A block of a file with the names of the HTTP API."""
+    return {name.replace("_", ""): for_http(each) if isinstance(each, dict) else each for name, each in block.items()}
+
+
+async def register(run, what, body):
+    assert await send(run, f"/v1/agent/{what}/register", for_http(body), node="client1") == (200, "")
+
+
+async def restart(run, *, kill=True, after_s=0.0, **flags):
+    client = run.nodes["client1"]
+    client.kill() if kill else await client.stop()
+    await asyncio.sleep(after_s)
+    client.flags.update(build.check(flags)[0])
+    client.start()
+    await run.cluster.until("it has started", lambda: client.started, 10)
+
+
+async def statuses(run):
+    return {name: row["Status"] for name, row in (await run.json("client1", "/v1/agent/checks")).items()}
+
+
+async def passing(run):
+    return await run.json("server1", "/v1/health/service/web?passing")
+
+
+async def registered_and_passing(run):
+    await register(run, "service", SERVICE)
+    await asyncio.sleep(35)
+    assert await passing(run)
+
+
+async def stays_passing(run):
+    for _ in range(120):
+        assert await passing(run)
+        await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("kill", [True, False], ids=["killed", "stopped"])
+@pytest.mark.parametrize("source", ["file", "http", "http with ACLs"])
+def test_an_instance_stays_in_the_answers_and_its_check_runs_at_once(source, kill):
+    async def scenario(run, web):
+        alias = {"name": "alias", "service_id": "web", "alias_service": "web"}
+        remote = {"name": "remote", "service_id": "web", "alias_node": "server1"}
+        if source == "file":
+            await restart(run, services=[SERVICE], checks=[alias, remote])
+        else:
+            for what, body in (("service", SERVICE), ("check", alias), ("check", remote)):
+                await register(run, what, body)
+        await asyncio.sleep(85)  # longer than a status is kept, and the check has not run again
+        asked = web.asked
+        await restart(run, kill=kill)
+        await stays_passing(run)
+        assert web.asked == asked + 1
+        assert OUTPUT not in {check["Output"] for check in (await passing(run))[0]["Checks"]}
+
+    with_web(scenario, **({"acl": ACL} if "ACLs" in source else {}))
+
+
+def test_the_first_result_ends_a_kept_status_whatever_the_thresholds():
+    async def scenario(run, web):
+        await register(run, "service", {"name": "web", "check": {**CHECK, "failures_before_critical": 3}})
+        await asyncio.sleep(35)
+        web.status = 500
+        await restart(run)
+        assert await statuses(run) == {"service:web": "passing"}
+        await asyncio.sleep(FIRST_RUN_S + 2.5)
+        assert not await passing(run)
+        await restart(run)
+        assert await statuses(run) == {"service:web": "critical"}
+
+    with_web(scenario)
+
+
+@pytest.mark.parametrize("why", ["too late", "twice", "damaged file", "registered anew", "registered otherwise"])
+def test_no_status_is_kept(why):
+    async def scenario(run, web):
+        await registered_and_passing(run)
+        if why == "damaged file":
+            await run.nodes["client1"].stop()
+            SimFiles(run.nodes["client1"].host.disk).write_atomic(f"{DATA_DIR}/{STATUSES_FILE}", b'{"Written": []}')
+        await restart(run, after_s=AGE_S_MAX + 1 if why == "too late" else 0)
+        if why == "twice":
+            await restart(run, kill=False)
+        elif why == "registered anew":
+            await send(run, "/v1/agent/service/deregister/web", node="client1")
+            await register(run, "service", SERVICE)
+        elif why == "registered otherwise":
+            await register(run, "service", {"name": "web", "check": {**CHECK, "http": "http://10.0.0.99/other"}})
+        assert await statuses(run) == {"service:web": "critical"}
+
+    with_web(scenario)
+
+
+def test_of_the_checks_of_files_only_unchanged_ones_keep_their_status():
+    async def scenario(run, web):
+        def checks(other):
+            probes = [{"name": "same", **CHECK}, {"name": "other", **CHECK, "method": other}]
+            return [*probes, {"name": "same ttl", "ttl": "5m"}, {"name": "other ttl", "ttl": "5m", "notes": other}]
+
+        await restart(run, checks=checks("GET"))
+        for name in ("same%20ttl", "other%20ttl"):
+            assert await send(run, f"/v1/agent/check/pass/{name}", node="client1") == (200, "")
+        await asyncio.sleep(35)
+        assert set((await statuses(run)).values()) == {"passing"}
+        await restart(run, checks=checks("HEAD"))
+        expected = {"same": "passing", "same ttl": "passing", "other": "critical", "other ttl": "critical"}
+        assert await statuses(run) == expected
+
+    with_web(scenario)
+
+
+def test_a_reload_before_the_first_result_keeps_the_status_of_an_unchanged_check_only():
+    async def scenario(run, web):
+        def checks(method):
+            return [{"name": "same", **CHECK}, {"name": "other", **CHECK, "method": method}]
+
+        await restart(run, checks=checks("GET"))
+        await asyncio.sleep(35)
+        await restart(run)
+        run.nodes["client1"].flags.update(build.check({"checks": checks("HEAD")})[0])
+        assert await send(run, "/v1/agent/reload", node="client1") == (200, "")
+        assert await statuses(run) == {"same": "passing", "other": "critical"}
+
+    with_web(scenario)
+
+
+@pytest.mark.parametrize("after_s", [0, 4], ids=["before the first result", "after it"])
+def test_a_scheduler_that_registers_everything_again_costs_no_answer(after_s):
+    async def scenario(run, web):
+        async def register_all():
+            await register(run, "service", {"name": "web"})
+            await register(run, "check", {"name": "up", "service_id": "web", **CHECK})
+
+        await register_all()
+        await asyncio.sleep(35)
+        await restart(run)
+        await asyncio.sleep(after_s)
+        await register_all()
+        await stays_passing(run)
+        assert (await run.json("client1", "/v1/agent/checks"))["up"]["Output"] != OUTPUT
+
+    with_web(scenario)
