@@ -27,7 +27,7 @@ class EqualReplies:
 
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """The reply `data` to `request`, in slices if it is large. Raises DecodeError."""
-        blocks = method.is_shared and getattr(request, "min_query_index", 0)
+        blocks = method.is_shared and bool(getattr(request, "min_query_index", 0))
         if not (blocks or self.has(method, data)) or not REPLY_BYTES_MIN <= len(data) <= KEPT_BYTES_MAX:
             return await paced(decode_in_steps(method.reply, data))
         reply: ReplyT = await self._replies.once(

@@ -67,7 +67,7 @@ class Reconciler:
         self._members = members
         self._holders: dict[str, str] = {}
         """Raft ID -> name of the member that has it. A renamed server keeps its ID; its old name lingers as left."""
-        self._unknown_since: dict[str, float] = {}
+        self._unknown_since: dict[bytes, float] = {}
         """The catalog nodes that gossip did not know at the last full reconcile, by folded name."""
 
     async def everyone(self, members: Sequence[Member]) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -150,6 +151,15 @@ def test_a_call_that_never_left_goes_to_the_next_server_at_once(call):
     pool = Pool(srv1=[REFUSED], srv2=[REFUSED], srv3=[FOUND])
     result = outcome(make_router(pool, ONE, TWO, THREE), *call)
     assert result.reply == FOUND and result.waited < 0.004
+
+
+@pytest.mark.parametrize("last", [FOUND, NO_LEADER, REFUSED], ids=["state", "no state", "down"])
+def test_a_call_that_is_not_held_asks_each_server_once_without_a_pause(last):
+    pool = Pool(srv1=[NO_LEADER], srv2=[REFUSED], srv3=[last])
+    router = make_router(pool, ONE, TWO, THREE)
+    result = outcome(SimpleNamespace(call=partial(router.call, holds=False)))
+    assert (result.reply if last is FOUND else result.error) is last
+    assert [name for name, _ in pool.calls] == ["srv1", "srv2", "srv3"] and result.waited < 0.004
 
 
 def test_servers_that_refuse_connections_are_tried_once_each():
