@@ -363,6 +363,7 @@ def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: Shortcu
         handshake_timeout_s=options.limits.https_handshake_timeout,
         timeouts=http_timeouts(options),
         shortcuts=shortcuts,
+        worker=env.blocking.worker("compression"),
     )
 
 
@@ -372,7 +373,7 @@ def make_dns(
     """The DNS interface. Raises ConfigError for a recursor that is no address."""
     return DNSServer(
         env.user_net,
-        node,
+        node.unheld,
         dns_config(options, tokens),
         env.clock,
         env.random,
