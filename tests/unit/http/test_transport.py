@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import gzip
 
 import pytest
 
+from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from tests.unit.http.bench import connection, serve
 
 
@@ -92,9 +94,37 @@ def test_the_status_line_says_what_gos_does(data, status):
     assert status_of(send(data).answer) == status
 
 
-def test_bare_line_ends_are_read_once_and_nothing_behind_them():
-    request = b"PUT /v1/echo HTTP/1.1\nHost: x\nContent-Length: 3\n\nabc"
-    bench = send(request + request)
+def test_blanks_behind_a_value_are_no_part_of_it():
+    bench = send(b"PUT /v1/echo HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX-A: b \t\r\nContent-Length: 1 \r\n\r\nx")
+    assert (bench.requests[0].headers["x-a"], bench.requests[0].body) == ("b", b"x")
+
+
+def test_closed_connections_need_no_collector():
+    async def scenario(bench):
+        await bench.get("/v1/echo")
+        async with connection(bench) as (_, writer):
+            writer.write(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\nGET /v1/block HTTP/1.1\r\nHost: x\r\n\r\nGET /v1/e")
+            await asyncio.sleep(1)
+            writer.transport.abort()
+        await asyncio.sleep(1)
+        return [each for each in gc.get_objects() if isinstance(each, RequestReader) and each._log is bench.log]
+
+    assert serve(scenario) == []  # a simulation runs with the collector off
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"PUT /v1/echo?a=%C3%BC HTTP/1.1\nHost: x\nX-A: b c\nContent-Length: 3\n\nabc",
+        b"PUT /v1/echo?a=\xc3\xbc HTTP/1.1\r\nHost: x\r\nX-A: b c\r\nContent-Length: 3\r\n\r\nabc",
+        b"PUT /v1/echo?a=%C3%BC HTTP/1.1\r\nHost: x\r\nX-A: b\r\n\t c\r\nContent-Length: 3\r\n\r\nabc",
+        b"PUT /v1/echo?a=%C3%BC HTTP/1.1\r\nHost: x\r\nX-A: b c\r\nContent-Length: 3\r\ncontent-length:3\r\n\r\nabc",
+    ],
+    ids=["bare line ends", "unescaped target", "folded line", "an equal length twice"],
+)
+def test_a_lax_form_that_go_takes_is_read_once_and_nothing_behind_it(request_):
+    bench = send(request_ + request_)
+    assert [(each.query.get("a"), each.headers["x-a"], each.body) for each in bench.requests] == [("ü", "b c", b"abc")]
     assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
     assert bench.answer.count(b"HTTP/1.") == 1
     assert b"Connection: close" in bench.answer

@@ -157,6 +157,7 @@ class Connection(TimedProtocol):
         self._cancel_timers()
         self._waiting.clear()
         self._fail_body(cut_off())
+        self._drop_reader()
         self.resume_writing()
         if self._job is not None:
             self._job.cancel()
@@ -238,7 +239,12 @@ class Connection(TimedProtocol):
                 server.cache.keep_headers(data, reader.head)
                 self._cache_request(data, reader.head)
             if reader.head.keep_alive:
-                self._reader = None
+                self._drop_reader()
+
+    def _drop_reader(self) -> None:
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            reader.close()
 
     def _cache_request(self, data: bytes, head: Head) -> None:
         """Cache a whole request that came in one piece, and came before, if its answer may be cached."""

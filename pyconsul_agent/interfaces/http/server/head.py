@@ -24,6 +24,10 @@ ODD_METHOD = patterns.pattern(rb"^([!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32}) (\S{1,8192
 OTHER_VERSION = patterns.pattern(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192} HTTP/(?!1\.[01])\d\.\d\r?\n")
 """A request line in order, but of a version that the parser does not take."""
 
+BLANKS = b" \t"
+_BEYOND_ASCII = patterns.pattern(rb"[\x80-\xff]")
+_FOLD = patterns.pattern(rb"\r\n[ \t]+")
+
 _UNREAD = Response(400)
 """The target of a request whose head is not complete; never sent."""
 
@@ -192,9 +196,26 @@ def body_too_large(size: int, limit: int, setting: str) -> Response:
     return response
 
 
-def with_crlf(data: bytes) -> bytes | None:
-    """A request whose header lines end in bare LF, every one of them, with proper line ends; None if it is not one."""
+def in_strict_form(data: bytes) -> bytes | None:
+    """A request that Go takes and the parser does not, as the parser takes it; None if nothing of that is in its head.
+
+    These are: lines that all end in bare LF, bytes beyond ASCII in the target, folded lines, tabs behind a value, and
+    an equal Content-Length twice.
+    """
     head, end, body = data.partition(b"\n\n")
-    if not end or b"\r" in head:
-        return None
-    return head.replace(b"\n", b"\r\n") + b"\r\n\r\n" + body
+    if end and b"\r" not in head:
+        head = head.replace(b"\n", b"\r\n")
+    else:
+        head, end, body = data.partition(b"\r\n\r\n")
+    first, _, rest = head.partition(b"\r\n")
+    lines = [_BEYOND_ASCII.sub(lambda found: b"%%%02X" % found[0][0], first)]
+    lengths: set[bytes] = set()
+    for line in _FOLD.sub(b" ", rest).split(b"\r\n") if rest else ():
+        name, _, value = line.partition(b":")
+        if name.lower() == b"content-length":
+            if (length := value.strip(BLANKS)) in lengths:
+                continue
+            lengths.add(length)
+        lines.append(line.rstrip(BLANKS))
+    strict = b"\r\n".join([*lines, b"", body])
+    return strict if end and strict != data else None

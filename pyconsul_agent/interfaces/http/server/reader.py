@@ -4,7 +4,7 @@ httptools calls the `on_...` methods while `feed` runs. What was read goes to a 
 
 * A request is judged when its head is complete: framing, size and route are settled before any of the body is kept.
 * No other reader may see another end of a request (smuggling): two ways to tell the length are refused, and a request
-  with bare line ends, which Go takes, is the last of its connection.
+  in a lax form that Go takes (`in_strict_form`) is the last of its connection.
 * What is refused is answered as Go answers it, and ends the connection.
 * An offer to change protocols (`Upgrade`) is ignored, as Go ignores it.
 """
@@ -19,6 +19,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.head import (
+    BLANKS,
     ODD_METHOD,
     OTHER_VERSION,
     STREAMED_METHODS,
@@ -30,7 +31,7 @@ from pyconsul_agent.interfaces.http.server.head import (
     body_too_large,
     framing,
     head_too_large,
-    with_crlf,
+    in_strict_form,
 )
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -127,6 +128,10 @@ class RequestReader:
             return self._malformed(data, str(error), first)
         return None
 
+    def close(self) -> None:
+        """Let go of the parser, which refers back to us. A cycle that `env.heap` has frozen would stay for hours."""
+        self._parser = None
+
     def _parse(self, data: bytes | memoryview) -> None:
         while True:
             try:
@@ -152,16 +157,16 @@ class RequestReader:
 
     def _malformed(self, data: bytes, error: str, first: bool) -> Response | None:
         self._log.debug("Malformed request", from_=self._client, error=error[:200])
-        if error.startswith("Expected CRLF") and (whole := self._bare_lines(data, first)) is not None:
+        if (whole := self._as_go_reads(data, first)) is not None:
             return self.feed(whole, first=first)
         if OTHER_VERSION.match(data):
             return bad_version().response
         named = "header token" in error
         return bad("400 Bad Request: invalid header name" if named else "400 Bad Request").response
 
-    def _bare_lines(self, data: bytes, first: bool) -> bytes | None:
-        """A request with bare line ends, as Go reads it, but as the last one: nothing can be smuggled behind it."""
-        whole = None if not first or self._last else with_crlf(data)
+    def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:
+        """A request in a lax form, as Go reads it, but as the last one: nothing can be smuggled behind it."""
+        whole = None if not first or self._last else in_strict_form(data)
         if whole is None or self.head_bytes != len(data):
             return None
         self._last = True
@@ -207,7 +212,7 @@ class RequestReader:
         key = name.decode("latin-1").lower()
         if key == "host":
             self.head.hosts += 1
-        headers.setdefault(key, value.decode("utf-8", "surrogateescape"))
+        headers.setdefault(key, value.rstrip(BLANKS).decode("utf-8", "surrogateescape"))
 
     def on_headers_complete(self) -> None:
         if self._upgrading:
