@@ -18,7 +18,8 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
-_TEMPLATE = patterns.pattern(r"\{\{(.*?)\}\}", re.DOTALL)
+_TEMPLATE = patterns.pattern(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\})", re.DOTALL)
+"""`{{- ` and ` -}}` take the blanks beside them along."""
 _WORD = patterns.pattern(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([A-Za-z]\w*)|([+-]?\d+)|(\|))')
 TEMPLATE_CHARACTERS_MAX = 4096
 
@@ -170,7 +171,7 @@ def _matches(each: Found, selector: str, pattern: str) -> bool:
         return each.ip.version in kinds[pattern.lower()]
     if selector == "network":
         try:
-            return each.ip in ip_network(pattern)
+            return each.ip in ip_network(pattern, strict=False)
         except ValueError:
             raise Refused(f"unable to parse {quote(pattern)} as a network") from None
     if selector == "rfc" and pattern in NETWORKS:

@@ -184,11 +184,10 @@ class _Expander:
         return found[0] if found else fallback
 
     def bind(self, text: str) -> str:
-        """`bind_addr`, which must be there. An unusable text counts as empty, in Consul's words too (recorded)."""
-        try:
-            found = [part.strip("[]") for part in self.texts("bind_addr", text)]
-        except ConfigError:
-            found = []
+        """`bind_addr`, which must be there. What is no address counts as empty, in Consul's words too (recorded)."""
+        found = [part.strip("[]") for part in self.texts("bind_addr", text)]
+        if "{{" in text and not found:
+            raise ConfigError(f"bind_addr cannot be empty: {text} finds no address")
         if len(found) > 1:
             raise ConfigError("bind_addr cannot contain multiple addresses. Use 'addresses.{dns,http,https}' instead.")
         if not found or parse_ip(found[0]) is None:

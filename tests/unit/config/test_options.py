@@ -201,6 +201,7 @@ REFUSED = [
     ({"retry_interval": "5"}, '1 error occurred:\n\t* retry_interval: invalid duration: "5": time: missing unit in duration "5"\n\n'),
     ({"advertise_addr": "0.0.0.0"}, "Advertise address cannot be 0.0.0.0, :: or [::]"),
     ({"bind_addr": "300.1.1.1"}, "bind_addr cannot be empty"),
+    ({"bind_addr": '{{ GetInterfaceIP "eth9" }}'}, 'bind_addr cannot be empty: {{ GetInterfaceIP "eth9" }} finds no address'),
     ({"bind_addr": "1.1.1.1 1.1.1.2"}, "bind_addr cannot contain multiple addresses. Use 'addresses.{dns,http,https}' instead."),
     ({"addresses": {"dns": "unix:///x"}}, "DNS address cannot be a unix socket"),
     ({"ports": {"dns": 70000}}, "ports.dns: invalid port: 70000"),
@@ -281,6 +282,8 @@ TEMPLATES = [
     ('{{ GetAllInterfaces | include "name" "^eth" | sort "-name" | limit 1 | attr "address" }}', "8.8.4.4"),
     ('{{ GetPrivateInterfaces | exclude "network" "10.0.0.0/8" | join "address" " " }} 1.2.3.4', "172.17.0.2 1.2.3.4"),
     ("no template", "no template"),
+    ('{{ GetAllInterfaces | include "network" "10.1.0.77/24" | attr "address" }}', "10.1.0.2"),
+    (' {{- GetInterfaceIP "eth1" -}} :8301 {{ GetPublicIP }}', "10.1.0.2:8301 8.8.4.4"),
     ('{{ GetAllInterfaces | include "name" "^br" | sort "-size" | limit 1 | attr "address" }}', "10.9.0.5"),
     ('{{ GetAllInterfaces | include "name" "^br" | sort "size" | join "address" " " }}', "10.8.0.5 10.9.0.5"),
     ('{{ GetInterfaceIP "br0" }}', "10.8.0.5"),
@@ -294,6 +297,11 @@ BRIDGE = [
     InterfaceAddress("br0", "10.9.0.5", is_loopback=False, prefix_length=24),
     InterfaceAddress("br0", "10.8.0.5", is_loopback=False, prefix_length=16),
 ]
+
+
+def test_the_fault_of_a_template_in_bind_addr_is_named():
+    with pytest.raises(ConfigError, match=r'bind_addr: .* function "GetPrivatIP" not defined'):
+        options({"bind_addr": "{{ GetPrivatIP }}"})
 
 
 @pytest.mark.parametrize(("template", "text"), TEMPLATES)
