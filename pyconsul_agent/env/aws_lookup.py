@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import ssl
 import sys
 import urllib.request
 from collections.abc import Iterator, Mapping
@@ -28,7 +29,25 @@ TASKS_PER_CALL = 100
 """The most that DescribeInstances and DescribeTasks allow."""
 REASON_CHARS_MAX = 400
 
+OTHER_NAMES = {"AWS_ACCESS_KEY": "AWS_ACCESS_KEY_ID", "AWS_SECRET_KEY": "AWS_SECRET_ACCESS_KEY"}
+
 Settings = Mapping[str, str]
+
+
+def session_as_in_go() -> Any:
+    """A session that reads the environment as Go's SDK does.
+
+    There an empty variable is not set, the keys have second names, and the authorities are those of the system.
+    """
+    for name in [name for name, value in os.environ.items() if name.startswith("AWS_") and not value]:
+        del os.environ[name]
+    for other, name in OTHER_NAMES.items():
+        if other in os.environ:
+            os.environ.setdefault(name, os.environ[other])
+    session = botocore.session.get_session()
+    if not session.get_config_variable("ca_bundle") and not os.environ.get("REQUESTS_CA_BUNDLE"):
+        session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)  # None: botocore's own
+    return session
 
 
 def region_of(session: Any) -> str:
@@ -83,7 +102,7 @@ def _listed(client: Any, operation: str, field: str, **arguments: str) -> list[s
 
 def addresses(settings: Settings) -> list[str]:
     """What the settings find. Without keys among them, botocore looks for credentials as all of AWS's tools do."""
-    session = botocore.session.get_session()
+    session = session_as_in_go()
     client = session.create_client(
         settings["service"],
         region_name=settings.get("region") or region_of(session),

@@ -2,7 +2,10 @@
 
 import json
 import os
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from urllib.parse import parse_qsl
 
 import pytest
@@ -54,6 +57,18 @@ def test_instances_are_listed_through_pages_and_throttling_with_credentials_that
     assert first[2:4] == ["eu-north-1", "ec2"]
     assert (query["Filter.1.Name"], query["Filter.1.Value.1"]) == ("tag:role", "a b&c")
     assert (query["Filter.2.Value.1"], again["NextToken"]) == ("running", "next")
+
+
+def test_the_environment_is_read_as_go_reads_it(tmp_path):
+    (tmp_path / "system.pem").touch()
+    variables = {"AWS_PROFILE": "", "AWS_ACCESS_KEY": "KEY", "AWS_SECRET_KEY": "s", "SSL_CERT_FILE": "system.pem"}
+    program = (
+        "from pyconsul_agent.env.aws_lookup import session_as_in_go; session = session_as_in_go();"
+        "print(session.get_credentials().access_key, session.get_config_variable('ca_bundle'))"
+    )
+    environ = {**aws_environment("http://127.0.0.1:1"), **variables, "PYTHONPATH": str(Path(__file__).parents[2])}
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environ, cwd=tmp_path, text=True)
+    assert printed == "KEY system.pem\n"
 
 
 def test_tasks_are_described_a_hundred_at_a_time_in_the_region_of_the_own_task():

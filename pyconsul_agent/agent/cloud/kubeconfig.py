@@ -8,9 +8,11 @@ from __future__ import annotations
 import base64
 import json
 import posixpath
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import field
+from itertools import islice
 from typing import Any
 
 from pyconsul_agent.agent.cloud.settings import require_extra
@@ -28,6 +30,10 @@ PLUGIN_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
 PATHS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 """Keys whose values are relative to their kubeconfig."""
+STATIC = ("token", "tokenFile", "username", "client-certificate", "client-certificate-data")
+"""Beside any of these client-go runs no plugin."""
+BRACES_MAX = 1000
+"""Places in a plugin's output at which its ExecCredential is looked for."""
 UNSUPPORTED = ("auth-provider", "as", "as-uid", "as-groups", "proxy-url")
 OMITTED = ("DATA+OMITTED", "REDACTED")
 """What `kubectl config view` prints for certificates and secrets."""
@@ -61,7 +67,7 @@ class Credentials:
         """By this file, if one is named. Raises NetError."""
         try:
             entry = await self._blocking(lambda: self._entry(kubeconfig))
-            if entry.get("exec"):
+            if entry.get("exec") and not any(entry.get(key) for key in STATIC):
                 entry |= await self._of_plugin(entry)
             return await self._blocking(lambda: self._access(entry))
         except OSError as error:
@@ -76,9 +82,11 @@ class Credentials:
     def _entry(self, kubeconfig: str) -> Entry:
         environ = self._environ
         usual = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
-        if paths := [kubeconfig] if kubeconfig else [path for path in usual.split(":") if self._files.is_file(path)]:
-            return _current([(path, _document(path, self._read(path))) for path in paths])
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
+        if paths := [kubeconfig] if kubeconfig else [path for path in usual.split(":") if self._files.is_file(path)]:
+            documents = [(path, _document(path, self._read(path))) for path in paths]
+            if kubeconfig or not (host and port) or any(each.get("current-context") for _, each in documents):
+                return _current(documents)
         if not (host and port):
             raise ValueError(f"there is no kubeconfig at {usual}, and KUBERNETES_SERVICE_HOST names no cluster")
         server = f"https://{endpoint(host, int(port))}"
@@ -110,7 +118,7 @@ class Credentials:
         )
 
     def _authorization(self, entry: Entry) -> str:
-        if entry.get("tokenFile"):
+        if entry.get("tokenFile") and (not entry.get("token") or self._files.is_file(entry["tokenFile"])):
             if not (token := plain_text(self._read(entry["tokenFile"])).strip()):
                 raise ValueError(f"{entry['tokenFile']} is empty")
             return f"Bearer {token}"
@@ -146,15 +154,12 @@ class Credentials:
 
 
 def _status(output: str) -> Any:
-    """That of the ExecCredential among a plugin's lines, which include its standard error; None without one."""
-    at = 0
-    for line in output.splitlines(keepends=True):
-        if line.startswith("{"):
-            with suppress(ValueError, RecursionError):
-                found = json.JSONDecoder().raw_decode(output, at)[0]
-                if found.get("kind") == "ExecCredential":
-                    return found.get("status")
-        at += len(line)
+    """That of the ExecCredential in a plugin's output, which includes its standard error; None without one."""
+    for brace in islice(re.finditer(r"\{", output), BRACES_MAX):
+        with suppress(ValueError, RecursionError):
+            found = json.JSONDecoder().raw_decode(output, brace.start())[0]
+            if found.get("kind") == "ExecCredential":
+                return found.get("status")
     return None
 
 
@@ -162,8 +167,12 @@ def _document(path: str, data: bytes) -> Mapping[str, Any]:
     require_extra("k8s")
     import yaml
 
+    text = plain_text(data)
     try:
-        return next(yaml.safe_load_all(plain_text(data)), None) or {}  # the first, as kubectl reads it
+        try:
+            return next(yaml.safe_load_all(text), None) or {}  # the first, as kubectl reads it
+        except yaml.scanner.ScannerError:  # Go's parser takes tabs between tokens, as in indented JSON
+            return next(yaml.safe_load_all(text.replace("\t", " ")), None) or {}
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         raise ValueError(f"{path}{f':{mark.line + 1}' if mark else ''} is not YAML") from None

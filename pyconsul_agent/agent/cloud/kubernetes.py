@@ -11,7 +11,7 @@ from pyconsul_agent.agent.cloud.kubeconfig import Access
 from pyconsul_agent.agent.cloud.settings import Settings
 from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Answer, Client
-from pyconsul_agent.agent.outgoing.providers import reason_in
+from pyconsul_agent.agent.outgoing.providers import USER_AGENT, reason_in
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.timeouts import sleep
@@ -70,11 +70,11 @@ class Pods:
             "continue": following,
         }
         path = f"/api/v1/namespaces/{quote(settings.get('namespace') or 'default', safe='', errors='replace')}/pods"
-        headers = {"Accept": "application/json", "User-Agent": "pyconsul", "Authorization": access.authorization}
+        headers = {"Accept": "application/json", "User-Agent": USER_AGENT, "Authorization": access.authorization}
         request = Request(
             url=f"{access.server}{path}?{urlencode({k: v for k, v in query.items() if v}, errors='replace')}",
             headers=tuple((name, value) for name, value in headers.items() if value),
-            follows=False,
+            keeps_tls=True,
             skip_verify=access.skip_verify,
         )
         body, tls = Head(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))

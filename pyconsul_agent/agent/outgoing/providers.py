@@ -16,6 +16,8 @@ from pyconsul_agent.env.pem import authorities
 from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, Material, TLSSettings
 from pyconsul_agent.errors import NetError
 
+USER_AGENT = "pyconsul"
+"""Common firewall rules, such as those of AWS, refuse a request without one."""
 TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
@@ -45,9 +47,8 @@ class Providers:
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
     ) -> tuple[int, bytes]:
         """Implements `server.seams.HTTPCall`."""
-        request = Request(
-            url=url, method=method, headers=tuple(headers), body=body, keeps_tls=True, skip_verify=not verify
-        )
+        named = (("User-Agent", USER_AGENT), *headers)
+        request = Request(url=url, method=method, headers=named, body=body, keeps_tls=True, skip_verify=not verify)
         found = Head(REPLY_BYTES_MAX)
         try:
             answer = await self._client(tls).ask(request, found, timeout_s=TIMEOUT_S)

@@ -104,13 +104,22 @@ def test_a_listing_outlasts_throttling_an_expired_token_and_an_expired_snapshot(
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("status", "requests"), [(401, 1), (403, 1), (302, 1), (429, RETRIES_MAX + 1)])
+@pytest.mark.parametrize(("status", "requests"), [(401, 1), (403, 1), (429, RETRIES_MAX + 1)])
 def test_a_refusal_is_told_in_the_servers_words(status, requests):
     async def scenario(site):
-        site.server.trouble = dict.fromkeys(range(20), lambda: (status, "Location: /elsewhere\r\n"))
+        site.server.trouble = dict.fromkeys(range(20), lambda: (status, ""))
         with pytest.raises(NetError, match=f"status {status}: refused with {status}"):
             await site.pods({})
         assert len(site.server.asked) == requests
+
+    simulate(scenario)
+
+
+def test_a_redirect_is_followed():
+    async def scenario(site):
+        site.server.trouble = {1: lambda: (307, "Location: /api/v1/namespaces/other/pods?limit=100\r\n")}
+        assert await site.pods({}) == ["10.1.0.1"]
+        assert [path.split("/")[4] for path, _ in site.server.asked] == ["default", "other"]
 
     simulate(scenario)
 
@@ -169,11 +178,31 @@ def test_a_client_certificate_is_taken_from_the_kubeconfig():
     simulate(scenario)
 
 
+@pytest.mark.parametrize(
+    "user",
+    ["{token: TOKEN, exec: {apiVersion: v1, command: absent}}", "{token: TOKEN, tokenFile: absent}", "{token:\tTOKEN}"],
+)
+def test_a_token_counts_beside_a_plugin_a_missing_file_and_a_tab(user):
+    async def scenario(site):
+        site.write("/k/config", KUBECONFIG % user.replace("TOKEN", site.server.token))
+        assert await site.pods({"kubeconfig": "/k/config"}) == ["10.1.0.1"]
+
+    simulate(scenario)
+
+
+def test_a_pod_uses_its_account_where_the_usual_kubeconfig_names_no_context():
+    async def scenario(site):
+        site.write("/home/.kube/config", 'apiVersion: v1\ncurrent-context: ""\n')
+        assert await site.pods({}) == ["10.1.0.1"]
+
+    simulate(scenario)
+
+
 def test_a_plugin_is_asked_for_a_token_at_each_listing():
     async def scenario(site):
         async def plugin(arguments, _):
             answer = {"kind": "ExecCredential", "status": {"token": site.server.token}}
-            return 0, f"{{a warning}}\n{json.dumps(answer, indent=2)}\n".encode()
+            return 0, f"{{a warning}}\nRefreshing... {json.dumps(answer, indent=2)}done\n".encode()
 
         site.host.commands["aws eks get-token"] = plugin
         site.write("/k/config", KUBECONFIG % "{exec: {apiVersion: v1, command: aws, args: [eks, get-token]}}")
