@@ -72,6 +72,8 @@ class Vault:
         self.period_s, self.lifetime_s = 3600, float("inf")
         self.tokens = {TOKEN: (now(), now())}
         """When each was made, and renewed last."""
+        self.destroyed = set()
+        """Secret IDs whose login is refused."""
         self.logins, self.active = [], ""
         """The paths and bodies of logins; where a standby sends its clients."""
 
@@ -109,6 +111,8 @@ class Vault:
             return 200, issuing.certificate_pem(mount.issuers[int(rest.split("/")[1])][1])
         if name == "auth" and "/login" in rest:
             self.logins.append((path, body))
+            if body.get("secret_id") in self.destroyed:
+                return 400, {"errors": ["invalid role or secret ID"]}
             self.tokens[token := f"login-{len(self.logins)}"] = self.now(), self.now()
             return 200, {"auth": {"client_token": token}}
         if self._left_s(token) <= 0:

@@ -1,6 +1,7 @@
 """Vault as production runs it: logins, short tokens, standbys, a company's root, rotation inside a mount."""
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 
@@ -8,7 +9,7 @@ from pyconsul_agent.agent.outgoing.request import BadRequest, Request, redirecte
 from pyconsul_agent.agent.outgoing.url import parse
 from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
-from pyconsul_agent.server.ca.vault_login import auth_method
+from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
 from pyconsul_agent.sim.disk import SimFiles
 from testbed.acl_cluster import USER_ADDRESS, simulate
 from testbed.vault import Mount
@@ -52,6 +53,33 @@ def test_an_auth_method_logs_in_once_and_again_when_its_token_ends_or_is_revoked
         assert "tiger" not in "".join(site.log)
 
     simulate(scenario)
+
+
+def test_requests_for_leaves_do_not_repeat_a_refused_login():
+    async def scenario(site):
+        vault = await vault_of(site)
+        api = await site.server(connect=ON_VAULT | {"ca_config": APPROLE})
+        await asyncio.sleep(10)
+        vault.destroyed.add("tiger")
+        vault.tokens.clear()
+        for number in range(30):
+            status, text = await api.said(f"GET /v1/agent/connect/ca/leaf/s{number}")
+            assert status == 500 and "invalid role or secret ID" in text
+            await asyncio.sleep(4)
+        assert len(vault.logins) == 1 + 2
+
+    simulate(scenario)
+
+
+def test_no_five_logins_fail_within_the_time_for_which_vault_counts_them():
+    refusals, tried = Refusals("approle"), []
+    for now in range(0, 7200, 5):
+        body = b"%d" % (now // 100)  # ever other credentials, and all are wrong
+        if refusals.wait_s(body, now) <= 0:
+            refusals.add(body, "refused", now)
+            tried.append(now)
+    assert tried[:3] == [0, 30, 100] and len(tried) > 20
+    assert all(max(b - a for a, b in pairwise(tried[at : at + 5])) > 900 for at in range(len(tried) - 4))
 
 
 def test_the_api_cannot_have_any_file_of_a_server_sent_to_vault():

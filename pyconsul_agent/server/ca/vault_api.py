@@ -12,11 +12,13 @@ from pyconsul_agent.env.pem import read_pem
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, for_calls
 from pyconsul_agent.errors import ConfigError, NetError, RPCError
 from pyconsul_agent.server.ca.settings import CASettings
-from pyconsul_agent.server.ca.vault_login import auth_method
+from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
 from pyconsul_agent.server.seams import HTTPCall
 
 ERROR_CHARS_MAX = 400
 FORBIDDEN = 403
+REFUSED = (400, 401, FORBIDDEN)
+"""Statuses of a login with wrong credentials."""
 LOGIN_PAUSE_S = 5.0
 """A token younger than this is refused for its policies: another login would not help."""
 RENEWAL_MIN_S, RENEWAL_MAX_S = 1.0, 60.0
@@ -34,6 +36,7 @@ class VaultAPI:
         self._token = settings.token
         self._logged_in_at = float("-inf")
         self._logging_in = asyncio.Lock()
+        self._refusals: Refusals | None = None
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
         """Status and text of a GET; with a status of `absent` the text is empty."""
@@ -92,11 +95,27 @@ class VaultAPI:
                 path, body = await self._env.blocking(lambda: method.login(lambda file: read_pem(file, read)))
             except ValueError as error:
                 raise RPCError(f"Vault: login by {method.type}: {error}") from None
-            text = self._text(f"POST {path}", *await self._send("POST", path, json.dumps(body).encode(), ""))
+            text = await self._post_login(method.type, path, json.dumps(body).encode())
             token = _part("auth", path, text).get("client_token")
             if not isinstance(token, str) or not token:
                 raise RPCError(f"Vault: the answer of {path} has no token")
             self._token, self._logged_in_at = token, self._env.clock.monotonic()
+
+    async def _post_login(self, kind: str, path: str, body: bytes) -> str:
+        """The answer to a login, unless so many were refused that this one might lock the role."""
+        refusals, now = self._refusals or Refusals(kind), self._env.clock.monotonic
+        if refusals.wait_s(body, now()) > 0:
+            raise RPCError(refusals.reason)
+        status, answer = await self._send("POST", path, body, "")
+        try:
+            text = self._text(f"POST {path}", status, answer)
+        except RPCError as error:
+            if status in REFUSED:
+                refusals.add(body, str(error), now())
+                self._refusals = refusals
+            raise
+        self._refusals = None
+        return text
 
     async def _send(self, method: str, path: str, body: bytes, token: str) -> tuple[int, bytes]:
         given = self.settings

@@ -25,6 +25,11 @@ REQUIRED = {
     "ldap": ("username",), "okta": ("username",), "radius": ("username",), "userpass": ("username",),
 }  # fmt: skip
 """The supported types, with the fields that must be given, directly or by a file."""
+LOCKING = ("approle", "ldap", "userpass")
+"""By default Vault locks a user of these after five failed logins, and forgets failures after 15 minutes."""
+REFUSALS_MAX = 4
+FORGOTTEN_S = 16 * 60.0
+REFUSED_PAUSE_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,3 +104,26 @@ def _block(value: object, name: str) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
         raise ValueError(f"{name} must be one block")
     return value
+
+
+class Refusals:
+    """The logins that Vault has refused in a row, and how long the next one must wait for that."""
+
+    def __init__(self, kind: str) -> None:
+        self._locks = kind in LOCKING
+        self._count = 0
+        self._last_at = float("-inf")
+        self._body = b""
+        self.reason = ""
+
+    def wait_s(self, body: bytes, now: float) -> float:
+        """Until a login with these credentials may be tried. Two attempts are kept for credentials that come late."""
+        is_same = body == self._body
+        if self._locks and self._count >= (2 if is_same else REFUSALS_MAX):
+            return self._last_at + FORGOTTEN_S - now
+        return self._last_at + REFUSED_PAUSE_S - now if is_same else 0.0
+
+    def add(self, body: bytes, reason: str, now: float) -> None:
+        """One more."""
+        self._count = self._count + 1 if now - self._last_at < FORGOTTEN_S else 1
+        self._last_at, self._body, self.reason = now, body, reason
