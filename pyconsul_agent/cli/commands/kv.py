@@ -197,6 +197,10 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
+EXPORTED = {"key", "flags", "session", "lockindex", "createindex", "modifyindex", "namespace", "partition"}
+"""What an entry may have beside its value, in lower case."""
+
+
 @struct
 class Entry:
     """One key of an export. `/v1/kv/?recurse` says more of it, and by other letter case."""
@@ -207,7 +211,7 @@ class Entry:
 
 
 def run_import(context: Context, arguments: Sequence[str]) -> int:
-    """Write what `kv export` printed, or `/v1/kv/?recurse` answered. Stops at the first key that cannot be written."""
+    """Write what `kv export` printed, or `/v1/kv/?recurse` answered; nothing if an entry is malformed."""
     if not arguments:
         return context.complain("Error! Missing DATA argument")
     at_most(arguments, 1, "Error! ")
@@ -220,6 +224,9 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
     if context.on("dry-run"):
         return _compare(context, api, dict(keyed))
+    for key, entry in keyed:  # compat: Consul writes the keys before it
+        if problem := _malformed(key, entry):
+            return context.complain(problem)
     # On a terminal the lines that follow say how far it is.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
     with progress:
@@ -288,6 +295,9 @@ def _entry(item: object, number: int) -> Entry:
 
     try:
         entry = decode(Entry, item, lenient=True)
+        names = {name.lower() for name in item} if isinstance(item, dict) else set()
+        if "value" not in names and (unknown := names - EXPORTED):  # compat: Consul writes an empty value
+            raise ValueError(f'no "value", but the unknown member "{min(unknown)}"')
         if entry.flags < 0:
             raise ValueError(f"json: cannot unmarshal number {entry.flags} into Go struct field .flags of type uint64")
     except ValueError as error:
@@ -295,14 +305,20 @@ def _entry(item: object, number: int) -> Entry:
     return entry
 
 
-def _written(api: API, key: str, entry: Entry) -> str:
-    """Write one key; what went wrong."""
+def _malformed(key: str, entry: Entry) -> str:
+    """Why no agent would take a key; empty if one may."""
     try:
-        value = from_base64(entry.value)
+        from_base64(entry.value)
     except ValueError as error:
         return f"Error base 64 decoding value for key {key}: {error}"
     if key.startswith("/"):
         return f"Error! Failed writing data for key {key}: Invalid key. Key must not begin with a '/': {key}"
+    return "" if key else "Error! An entry has no key"
+
+
+def _written(api: API, key: str, entry: Entry) -> str:
+    """Write one key that is not `_malformed`; what went wrong."""
+    value = from_base64(entry.value)
     try:
         if _fits_a_path(key):
             api.put(f"/v1/kv/{key}", {"flags": str(entry.flags)} if entry.flags else {}, value).expect_ok()

@@ -298,10 +298,10 @@ def test_a_key_that_no_path_can_name_is_imported_by_a_transaction(key):
     assert json.loads(written[0][1]) == [{"KV": {"Verb": "set", "Key": key, "Flags": 7, "Value": "eA=="}}]
 
 
-def test_an_import_stops_at_a_value_that_is_not_base64():
+def test_an_import_writes_nothing_if_a_value_is_not_base64():
     text = '[{"key": "a", "value": "eA=="}, {"key": "b", "value": "db.example:5"}, {"key": "c", "value": "eA=="}]'
     error = "Error base 64 decoding value for key b: illegal base64 data at input byte 2\n"
-    assert imported(text) == (1, "Imported: a\n", error, [("a", b"x")])
+    assert imported(text) == (1, "", error, [])
 
 
 @pytest.mark.parametrize(
@@ -314,7 +314,15 @@ def test_an_import_stops_at_a_value_that_is_not_base64():
         ('[{"key": 5}]', "Cannot unmarshal data: json: cannot unmarshal number into Go struct field .key of type stri"),
         ('[{"key": "a", "flags": -1}]', "Cannot unmarshal data: json: cannot unmarshal number -1 into Go struct"),
         ('[{"key": "a", "key": "b"}]', 'Cannot unmarshal data: "key" is set twice in one object'),
-        ('[{"key": "/a"}]', "Error! Failed writing data for key /a: Invalid key. Key must not begin with a '/': /a"),
+        (
+            '[{"key": "a", "vlaue": "eA=="}]',
+            'Cannot unmarshal data: no "value", but the unknown member "vlaue" (entry 1)',
+        ),
+        ('[{"key": "a"}, {"value": "eA=="}]', "Error! An entry has no key"),
+        (
+            '[{"key": "b"}, {"key": "/a"}]',
+            "Error! Failed writing data for key /a: Invalid key. Key must not begin with a '/': /a",
+        ),
     ],
 )
 def test_what_cannot_be_imported_is_refused_by_its_cause(text, error):
