@@ -143,6 +143,8 @@ class Catalog:
 
     async def call(self, method, request):
         self.calls.append((method, request))
+        if method is methods.CATALOG_LIST_DATACENTERS:
+            return ["dc1"]
         if request.datacenter not in ("", "dc1"):
             raise RPCError("No path to datacenter")
         if method is methods.HEALTH_SERVICE_NODES:

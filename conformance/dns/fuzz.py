@@ -178,7 +178,7 @@ class Run:
         replies: list[bytes] = []
         self.net.receive(data, PEER, replies.append)
         while self.server._in_work:
-            await asyncio.wait([each.job._task for each in self.server._in_work])
+            await asyncio.wait([each.job for each in self.server._in_work])
         return replies[0] if replies else None
 
     async def one(self, number: int) -> None:

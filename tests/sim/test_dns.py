@@ -39,6 +39,34 @@ async def register(run, node, last):
     assert answer.status == 200, answer
 
 
+def test_names_with_names_below_them_exist_without_records():
+    async def scenario(run):
+        exist = ("", "service.", "node.", "dc1.", "service.dc1.", "_tcp.service.", "_tcp.", "nearest.", "addr.dc1.")
+        for node in ("server1", "client1"):
+            for name, code in {**dict.fromkeys(exist, 0), "web.": 3, "service.dc9.": 3, "a.b.": 3}.items():
+                reply = await ask(run, node, f"{name}consul.")
+                assert (reply.rcode, reply.answers, len(reply.authority)) == (code, [], 1), name
+
+    run_example(scenario, ports={"dns": DNS_PORT})
+
+
+def test_an_instance_that_dns_cannot_name_does_not_silence_its_service():
+    async def scenario(run):
+        long = "x" * 64
+        for number, (node, address) in enumerate((("a", ""), ("b", f"{long}.example.com"), (long, "")), 1):
+            service = {"Service": "web", "Port": number, "Address": address}
+            row = {"Node": node, "Address": f"10.9.0.{number}", "NodeMeta": {"k": "v" * 300}, "Service": service}
+            assert (await run.ask("server1", "PUT", "/v1/catalog/register", json.dumps(row).encode())).status == 200
+        await run.equal("server1", "server2", "server3")
+        for node in ("server1", "client1") * 3:
+            assert sorted(await addresses(run, node)) == [1, 3]
+            targets = sorted(each.data[1] for each in (await ask(run, node, "web.service.consul.", "SRV")).answers)
+            assert targets == ["0a090003.addr.dc1.consul.", "a.node.dc1.consul."]
+            assert await addresses(run, node, "a.node.consul.") == [1]
+
+    run_example(scenario, ports={"dns": DNS_PORT})
+
+
 def test_a_change_is_in_the_leader_s_next_answer_and_soon_in_everybody_s():
     async def scenario(run):
         leader = run.cluster.leader.name

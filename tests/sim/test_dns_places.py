@@ -7,7 +7,7 @@ import pytest
 from conformance.dns.replies import packet
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.plan import Absent, NodeLookup, ServiceLookup, plan
+from pyconsul_agent.interfaces.dns.plan import Absent, Branch, NodeLookup, ServiceLookup, plan
 from pyconsul_agent.version import DEFAULT, REFERENCE
 from pyconsul_agent.wire import dns
 from testbed.acl_cluster import rule, simulate
@@ -33,7 +33,8 @@ def test_names_that_mean_something_to_consul_keep_their_meaning(presented):
         "_web._v1.nearest.dc1": ServiceLookup("web", "v1", "dc1", place="nearest"),
         "a.b.web.tagged.dc2": ServiceLookup("web", "a.b", "dc2", place="tagged"),
         "a.web.tagged.local.dc": ServiceLookup("web", "a", "local", place="tagged"),
-        **dict.fromkeys(("local", "web.tagged", "web.local.dc2", "web.nearest.a.b", "local.dc1.dc", "dc"), Absent()),
+        "local": Branch("dc1"),
+        **dict.fromkeys(("web.tagged", "web.local.dc2", "web.nearest.a.b", "local.a.b.dc"), Absent()),
     }
     config = DNSConfig(presented=presented)
     assert {name: plan(f"{name}.consul.", dns.SRV, config) for name in names} == names

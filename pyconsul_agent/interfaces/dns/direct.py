@@ -59,7 +59,7 @@ class DirectAnswers:
     def plan(self, name: str, type_: int) -> plans.Plan:
         """As `plan.plan`, which is spared for one label before `node` or `service`."""
         label, _, parent = name.partition(".")
-        if type_ in _USUAL_TYPES and "\\" not in label:
+        if type_ in _USUAL_TYPES and "\\" not in label and label != "_tcp":
             if parent in self._node_parents:
                 return NodeLookup(label, self._config.datacenter)
             if parent in self._service_parents:

@@ -121,6 +121,7 @@ class Lookups:
             plans.NodeLookup: self._node,
             plans.QueryLookup: self._query,
             plans.VirtualLookup: self._virtual,
+            plans.Branch: self._branch,
         }
 
     async def answer(self, query: Query, plan: plans.Plan, peer: str, depth: int = CHASE_DEPTH_MAX) -> Outcome:
@@ -257,11 +258,7 @@ class Lookups:
             outcome = await self._rows(query, rows, plan.datacenter, ttl, depth, is_ranked=True)
             outcome.is_fixed, outcome.made_of = outcome.is_fixed or outcome.made_of is not None, None
             return outcome
-        try:
-            names = await self._caller.call(CATALOG_LIST_DATACENTERS, DatacentersRequest(token=self.config.token))
-        except RPCError as error:
-            raise self._failed(CATALOG_LIST_DATACENTERS.name, error) from error
-        for name in [name for name in names if name != plan.datacenter][:FAILOVERS_MAX]:
+        for name in [name for name in await self._datacenters() if name != plan.datacenter][:FAILOVERS_MAX]:
             try:
                 async with timeout(FAILOVER_S):
                     rows = await self._instances(replace(plan, datacenter=name, place=""))
@@ -272,6 +269,23 @@ class Lookups:
                 outcome.made_of, outcome.is_fixed = None, False
                 return outcome
         raise Failed(NXDOMAIN)
+
+    async def _datacenters(self) -> Sequence[str]:
+        """The nearest first. Raises Failed."""
+        try:
+            return await self._caller.call(
+                CATALOG_LIST_DATACENTERS, DatacentersRequest(token=self.config.token, allow_stale=True)
+            )
+        except RPCError as error:
+            raise self._failed(CATALOG_LIST_DATACENTERS.name, error) from error
+
+    async def _branch(self, query: Query, plan: plans.Branch, peer: str, depth: int) -> Outcome:
+        """compat: Consul denies such a name, and with it all below it."""
+        if plan.datacenter != self.config.datacenter and plan.datacenter not in await self._datacenters():
+            raise Failed(NXDOMAIN)
+        outcome = Outcome()
+        self._add_soa(outcome, query)
+        return outcome
 
     def _is_repeatable(self, plan: plans.Plan) -> bool:
         """Whether nothing but nodes, services, checks and coordinates of this datacenter decides over the answer."""
@@ -443,7 +457,7 @@ class Lookups:
 
     async def _chase(self, hosts: Sequence[str], depth: int) -> dict[str, Sequence[Record]]:
         """Where host names lead to, one after another."""
-        return {host: await self._follow(host, depth) for host in hosts[:CHASED_HOSTS_MAX]}
+        return {host: await self._follow(host, depth) for host in hosts[:CHASED_HOSTS_MAX] if host}
 
     async def _follow(self, host: str, depth: int) -> Sequence[Record]:
         name = host.lower()

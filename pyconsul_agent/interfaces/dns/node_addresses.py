@@ -68,7 +68,7 @@ class NodeAddresses:
                 for key, value in node.meta.items():
                     records += owned_record(TXT, config.node_ttl_s, *text_data(resolve.meta_text(key, value)))
             except CannotPack:
-                return None  # the general way reports it
+                return None  # the general way leaves it out
         if opt is not None:
             additional += 1
             records += opt + _OPT_END

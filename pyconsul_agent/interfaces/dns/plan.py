@@ -58,6 +58,13 @@ class Absent:
 
 
 @record
+class Branch:
+    """A name without records that has names below it (RFC 8020), if `datacenter` exists."""
+
+    datacenter: str
+
+
+@record
 class Literal:
     """An address that is spelled in the name; empty `records` answer with nothing at all."""
 
@@ -111,7 +118,7 @@ class QueryLookup:
 
 Plan = (
     Refuse | Recurse | Reverse | Apex | Unsupported | Absent | Literal | NodeLookup | ServiceLookup | QueryLookup
-    | VirtualLookup
+    | VirtualLookup | Branch
 )  # fmt: skip
 
 _ABSENT = Absent()
@@ -133,7 +140,9 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
         return Unsupported()
     plan = _by_kind(body, type_, under(zone, config))
     if plan is _ABSENT:
-        return _by_place(_labels(body), config)
+        plan = _by_place(_labels(body), config)
+    if plan is _ABSENT or body.startswith("_tcp."):
+        return _branch(_labels(body), config) or plan
     if isinstance(plan, Literal) and config.presented.dns_typed_addresses and type_ != ANY:
         return plan if all(record.type == type_ for record in plan.records) else Literal((), plan.records)
     return plan
@@ -223,6 +232,18 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
         return _ABSENT
     lookup = replace(_service(labels[:-1], datacenter, ""), place=labels[-1])
     return lookup if (lookup.tag if lookup.place == TAGGED else datacenter == config.datacenter) else _ABSENT
+
+
+def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
+    """`[_tcp.][<kind>][.<dc>[.dc]]`, which is what remains of a name of ours without its service, node or query."""
+    later = config.presented.dns_later_names
+    if labels[:1] == ["_tcp"]:
+        labels = labels[1:]
+    if labels and (labels[0] in (LATER_KINDS if later else KINDS) or labels[0] in PLACES):
+        labels = labels[1:]
+    if later and labels[-1:] == ["dc"]:
+        labels = labels[:-1]
+    return None if len(labels) > 1 else Branch("".join(labels) or config.datacenter)
 
 
 def _take_qualifier(labels: list[str], word: str) -> str:

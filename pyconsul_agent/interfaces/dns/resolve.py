@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from struct import Struct
 
@@ -18,7 +19,22 @@ from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
-from pyconsul_agent.wire.dns import AAAA, ANY, CNAME, NS, PTR, SOA, SRV, TXT, A, Record, text_data
+from pyconsul_agent.wire.dns import (
+    AAAA,
+    ANY,
+    CNAME,
+    NS,
+    PTR,
+    SOA,
+    SRV,
+    TXT,
+    A,
+    CannotPack,
+    Message,
+    Record,
+    pack,
+    text_data,
+)
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 NODE_TYPES = frozenset({A, AAAA, ANY, TXT})
@@ -94,6 +110,16 @@ def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: 
     return service_endpoint(service.address, service.port, tagged, family, wan=_is_wan(datacenter, config))
 
 
+@functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
+def is_name(name: str) -> bool:
+    """Whether a record can hold it."""
+    try:
+        pack(Message(0, 0, (name, A, 1)), compress=False)
+    except CannotPack:
+        return False
+    return True
+
+
 def fqdn(host: str) -> str:
     """With its final dot."""
     return host if host.endswith(".") else f"{host}."
@@ -129,8 +155,12 @@ def node_records(
 
 
 def meta_records(node: Node, owner: str, ttl: int) -> list[Record]:
-    """The node's metadata as TXT records. Raises CannotPack for a pair that is too long."""
-    return [Record(owner, TXT, ttl, text_data(meta_text(key, value))) for key, value in (node.meta or {}).items()]
+    """The node's metadata as TXT records, without the pairs that are too long for one."""
+    records = []
+    for key, value in (node.meta or {}).items():
+        with suppress(CannotPack):
+            records.append(Record(owner, TXT, ttl, text_data(meta_text(key, value))))
+    return records
 
 
 def meta_text(key: str, value: str) -> str:
@@ -230,7 +260,10 @@ class Asked:
 
 @dataclass(slots=True)
 class _Place:
-    """Where an instance is: octets of an address with the name for it in SRV answers, or a host name."""
+    """Where an instance is: octets of an address with the name for it in SRV answers, or a host name.
+
+    The name is empty for a host that DNS cannot name. compat: in Consul that silences its whole service.
+    """
 
     target: str
     packed: bytes | None
@@ -246,11 +279,11 @@ def _place(row: CheckServiceNode, asked: Asked) -> _Place:
     if packed is None:
         host = fqdn(address)
         node_packed = packed_address(at_node)
-        if own and host == asked.name and node_packed is not None:
+        if own and host == asked.name and node_packed is not None and is_name(_node_name(node, asked)):
             return _Place(_node_name(node, asked), node_packed)
-        return _Place(host, None)
-    if not own and at_node == node.address:
-        return _Place(_node_name(node, asked), packed)
+        return _Place(host if is_name(host) else "", None)
+    if not own and at_node == node.address and is_name(name := _node_name(node, asked)):
+        return _Place(name, packed)
     return _Place(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
 
 
@@ -259,7 +292,7 @@ def _node_name(node: Node, asked: Asked) -> str:
 
 
 def hosts(rows: Iterable[CheckServiceNode], asked: Asked) -> list[str]:
-    """Host names that must be chased before the records of these instances can be built, each once."""
+    """Host names that must be chased before the records of these instances can be built, each once; see `_Place`."""
     places = (_place(row, asked) for row in rows)
     return list(dict.fromkeys(place.target for place in places if place.packed is None))
 
@@ -274,9 +307,9 @@ def answer_key(row: CheckServiceNode, asked: Asked) -> object:
     """Equal for instances that give the same answer; None for one that gives none, ALIAS_KEY for a CNAME."""
     if asked.type == SRV:
         return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
-    packed = _place(row, asked).packed
-    if packed is None:
-        return ALIAS_KEY
+    place = _place(row, asked)
+    if (packed := place.packed) is None:
+        return ALIAS_KEY if place.target else None
     return packed if asked.type in ADDRESS_TYPES or asked.type == TYPE_BY_SIZE[len(packed)] else None
 
 
@@ -300,7 +333,7 @@ def _address_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chas
     for row in rows:
         place = _place(row, asked)
         if place.packed is None:
-            if not alias:
+            if place.target and not alias:
                 first = Record(asked.name, CNAME, asked.ttl, (place.target,))
                 alias = [first, *_beyond(place.target, asked, chased)]
             continue
@@ -327,6 +360,8 @@ def _srv_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased, 
             continue
         seen.add(key)
         place = _place(row, asked)
+        if not place.target:
+            continue
         priority = min(ranks.setdefault(node.node, len(ranks) + 1), 0xFFFF) if asked.is_ranked else 1
         fixed = _SRV.pack(priority, weight(row), port & 0xFFFF)
         built.answers.append(Record(asked.name, SRV, asked.ttl, (fixed, place.target)))
@@ -334,8 +369,8 @@ def _srv_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased, 
             built.additional += _beyond(place.target, asked, chased)
         else:
             built.additional += address_records(place.target, place.packed, SRV, asked.ttl)
-        if asked.config.node_meta_txt and node.meta:
-            built.additional += meta_records(node, _node_name(node, asked), asked.ttl)
+        if asked.config.node_meta_txt and node.meta and is_name(name := _node_name(node, asked)):
+            built.additional += meta_records(node, name, asked.ttl)
     return built
 
 

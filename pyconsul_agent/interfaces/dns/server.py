@@ -45,7 +45,6 @@ QUERY_DEADLINE_S = 30.0
 TCP_FIRST_S = 2.0
 TCP_IDLE_S = 8.0
 TCP_WRITE_S = 2.0
-TCP_QUERIES_MAX = 128
 TCP_AT_ONCE_MAX = 16
 TCP_CLIENTS_MAX = 2048
 TCP_CLIENTS_PER_ADDRESS_MAX = 100
@@ -200,14 +199,14 @@ class DNSServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Raises OSError, EOFError or TimeoutError when the connection is over."""
-        loop, unread, patience_s, left = asyncio.get_running_loop(), bytearray(), TCP_FIRST_S, TCP_QUERIES_MAX
-        while left:
+        loop, unread, patience_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_S
+        while True:  # compat: Consul closes after 128 queries, whatever waits
             async with timeout(patience_s):
-                while not (queries := _take_messages(unread, min(left, TCP_AT_ONCE_MAX))):
+                while not (queries := _take_messages(unread, TCP_AT_ONCE_MAX)):
                     if not (data := await reader.read(TCP_BUFFER_BYTES)):
                         raise EOFError
                     unread += data
-            patience_s, left = TCP_IDLE_S, left - len(queries)
+            patience_s = TCP_IDLE_S
             replies: list[inline.Pending[bytes | None]] = [inline.Pending(loop) for _ in queries]
             loop.call_soon(self._answer_stream, queries, replies, peer)  # outside of this task, they start at once
             for pending in replies:
@@ -247,6 +246,7 @@ class DNSServer:
             reply = failure(query)
         except CannotPack as error:
             self._log.warn("DNS reply cannot be packed", peer=peer[0], name=query.name, error=str(error))
+            reply = failure(query)
         except Exception as error:  # the edge of a query
             self._log.error("DNS query failed", error=f"{type(error).__name__}: {error}")
         finally:

@@ -84,7 +84,7 @@ class Asker:
         replies = []
         self._receive(data, PEER, replies.append)
         while self.server._in_work:
-            await asyncio.wait([each.job._task for each in self.server._in_work])
+            await asyncio.wait([each.job for each in self.server._in_work])
         return replies[0] if replies else None
 
 
@@ -316,7 +316,7 @@ def test_replies_that_depend_on_more_than_the_catalog_are_made_each_time(name, t
         ("none.node.consul.", "TXT", None),
         ("web.service.consul.", "MX", None),
         ("web.service.consul.", "AAAA", {"udp_size": 4096}),
-        ("web.consul.", "A", None),
+        ("web.x.consul.", "A", None),
         ("n0.node.consul.", "MX", None),
     ],
 )

@@ -31,20 +31,20 @@ ABSENT = plans.Absent()
         ("a.b.node.consul.", A, NodeLookup("a.b", "dc1")),
         ("web.service.node.consul.", A, NodeLookup("web.service", "dc1")),
         ("find.me.query.dc2.consul.", A, Query("find.me", "dc2")),
-        ("service.consul.", A, ABSENT),
+        ("service.consul.", A, plans.Branch("dc1")),
         ("web.service.a.b.consul.", A, ABSENT),
-        ("web.consul.", A, ABSENT),
-        ("consul.", A, ABSENT),
+        ("web.consul.", A, plans.Branch("web")),
+        ("consul.", A, plans.Branch("dc1")),
         ("consul.", SOA, plans.Apex(SOA)),
         ("anything.consul.", NS, plans.Apex(NS)),
         ("consul.", AXFR, plans.Unsupported()),
         ("notconsul.", A, plans.Refuse()),
         (".", NS, plans.Refuse()),
-        ("web\\.service.consul.", A, ABSENT),
-        ("x\\.addr.consul.", A, ABSENT),
+        ("web\\.service.consul.", A, plans.Branch("web\\.service")),
+        ("x\\.addr.consul.", A, plans.Branch("x\\.addr")),
         ("a\\.b.node.consul.", A, NodeLookup("a\\.b", "dc1")),
         ("web.service\\.consul.", A, plans.Refuse()),
-        ("back\\\\.consul.", A, ABSENT),
+        ("back\\\\.consul.", A, plans.Branch("back\\\\")),
         ("web.service.x\\.arpa.", A, plans.Refuse()),
         ("arpa.", A, plans.Reverse(None)),
         ("1.2.3.10.in-addr.arpa.", A, plans.Reverse("10.3.2.1")),
@@ -58,7 +58,7 @@ def test_with_recursors_foreign_names_and_ds_of_the_zone_are_passed_on():
     assert plans.plan("example.com.", A, RECURSING) == plans.Recurse()
     assert plans.plan("consul.", DS, RECURSING) == plans.Recurse()
     assert plans.plan("1.0.0.10.in-addr.arpa.", DS, RECURSING) == plans.Recurse()
-    assert plans.plan("consul.", DS, CONFIG) == ABSENT
+    assert plans.plan("consul.", DS, CONFIG) == plans.Branch("dc1")
 
 
 def test_ipv6_reverse_names_spell_an_address():

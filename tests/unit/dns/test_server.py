@@ -241,11 +241,11 @@ def test_a_tcp_connection_has_2_s_for_its_first_query_and_8_s_between_queries():
         writer.close()
 
 
-def test_a_tcp_connection_serves_128_queries_in_order():
+def test_a_tcp_connection_serves_all_its_queries_in_order():
     @scenario(Catalog())
     async def _(setup):
         reader, writer = await open_stream(setup.client, HOST, PORT)
-        for number in range(130):
+        for number in range(300):
             query = packet({"name": "golden.node.consul."}, number)
             writer.write(len(query).to_bytes(2, "big") + query)
         data = await reader.read(-1)
@@ -254,7 +254,7 @@ def test_a_tcp_connection_serves_128_queries_in_order():
             size = int.from_bytes(data[at : at + 2], "big")
             ids.append(int.from_bytes(data[at + 2 : at + 4], "big"))
             at += 2 + size
-        assert ids == list(range(128))
+        assert ids == list(range(300))
         writer.close()
 
 
@@ -297,15 +297,14 @@ def test_stop_ends_connections_and_queries_at_once():
     run_sim(1, main)
 
 
-def test_a_label_over_63_octets_in_the_answer_gives_no_reply():
+def test_a_host_with_a_label_over_63_octets_is_a_failure_of_its_node_alone():
     catalog = Catalog()
-    catalog.register({"Node": "n" * 64, "Address": "10.1.1.1", "Service": {"Service": "web", "Port": 1}})
+    catalog.register({"Node": "n", "Address": "h" * 64, "Service": {"Service": "web", "Address": "10.1.1.1"}})
 
     @scenario(catalog)
     async def _(setup):
-        assert await setup.udp(packet({"name": "web.service.consul.", "type": "SRV"}), 3.0) is None
-        assert await setup.tcp(packet({"name": "web.service.consul.", "type": "SRV"}), 3.0) is None
-        assert (await setup.ask("web.service.consul.")).answers
+        assert (await setup.ask("n.node.consul.")).rcode == dns.SERVFAIL
+        assert (await setup.ask("web.service.consul.", "SRV")).answers
 
 
 def test_prepared_queries_are_executed_when_servers_offer_them():
