@@ -202,7 +202,10 @@ def intended(name: str, case: Json) -> Json:
     """A recorded case with the replies that are right where the recorded ones are not."""
     steps = json.loads(INTENDED.read_text()).get(name, {})
     for number, parts in steps.items():
-        case["steps"][int(number)]["expect"].update(parts)
+        step = case["steps"][int(number)]
+        if "elapsed" in parts:  # the bounds of the time stand beside the question
+            step["dns"]["elapsed"] = parts.pop("elapsed")
+        step["expect"].update(parts)
     return case
 
 
