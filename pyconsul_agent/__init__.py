@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.services import Service
     from pyconsul_agent.api.sessions import Session, Sessions
     from pyconsul_agent.api.transport import Reply
+    from pyconsul_agent.api.transports.lanes import Limits
     from pyconsul_agent.api.txn import Txn, TxnResult
     from pyconsul_agent.api.web_service import WebService
     from pyconsul_agent.embed.agent import Agent
@@ -79,7 +80,7 @@ __all__ = [  # noqa: RUF022
     "ReadOptions", "RecordedRequest", "Registration", "Reply", "RequestFailed", "RequestTimeout", "Role", "Root",
     "Service", "ServiceInfo", "ServiceResolver", "ServiceTLS", "Session", "Sessions", "Snapshots", "Status", "Token",
     "TokenNotFound", "TooLarge", "TransactionFailed", "Txn", "TxnResult", "UnknownDatacenter", "WebService",
-    "Change", "ChangeOptions", "Changes", "ChangesGone", "Version", "__version__",
+    "Change", "ChangeOptions", "Changes", "ChangesGone", "Version", "Limits", "__version__",
 ]  # fmt: skip
 
 _NAMES = {
@@ -114,6 +115,7 @@ _NAMES = {
     "api.services": "Service",
     "api.sessions": "Session Sessions",
     "api.transport": "Reply",
+    "api.transports.lanes": "Limits",
     "api.txn": "Txn TxnResult",
     "api.web_service": "WebService",
     "embed.agent": "Agent",

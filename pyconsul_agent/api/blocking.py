@@ -15,6 +15,7 @@ from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
+from pyconsul_agent.api.transports.lanes import Limits
 
 if TYPE_CHECKING:
     import httpx
@@ -32,10 +33,16 @@ class Consul(BlockingClient):
     """
 
     def __init__(
-        self, url: str = "", *, token: str = "", tls: ssl.SSLContext | None = None, timeout: Duration | None = None
+        self,
+        url: str = "",
+        *,
+        token: str = "",
+        tls: ssl.SSLContext | None = None,
+        timeout: Duration | None = None,
+        limits: Limits | None = None,
     ) -> None:
-        """`timeout` is that of calls without one of their own. Raises ConfigError."""
-        self._use(from_environment(os.environ, url, token, tls), timeout)
+        """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
+        self._use(from_environment(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection) -> Self:
@@ -44,20 +51,20 @@ class Consul(BlockingClient):
         self._use(connection, None)
         return self
 
-    def _use(self, connection: Connection, timeout: Duration | None) -> None:
-        self._connection = connection
+    def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
+        self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else seconds_of(timeout)
-        self._transport = HTTPTransport(connection)
+        self._transport = HTTPTransport(connection, limits)
         super().__init__(BlockingCaller(self))
 
     def __repr__(self) -> str:
         return f"sync.Consul({self.url!r})"
 
-    def __getstate__(self) -> tuple[Connection, float | None]:
+    def __getstate__(self) -> tuple[Connection, float | None, Limits | None]:
         """A copy, or a pickle for another process, has the address and the token, and connections of its own."""
-        return self._connection, self._timeout_s
+        return self._connection, self._timeout_s, self._limits
 
-    def __setstate__(self, state: tuple[Connection, float | None]) -> None:
+    def __setstate__(self, state: tuple[Connection, float | None, Limits | None]) -> None:
         self._use(*state)
 
     @property
@@ -67,7 +74,7 @@ class Consul(BlockingClient):
 
     def __enter__(self) -> Self:
         if self._transport.is_closed:
-            self._transport = HTTPTransport(self._connection)
+            self._transport = HTTPTransport(self._connection, self._limits)
         return self
 
     def __exit__(self, *_: object) -> None:

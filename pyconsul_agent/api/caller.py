@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, TypeVar
 
@@ -44,7 +45,11 @@ class Caller:
 
     async def perform(self, call: Call[T]) -> T:
         """The result of a call. Raises APIError and NoAnswer."""
-        return await self.result(call, await self.send(call.method, call.target(), call.body, call.timeout_s))
+        began = self.now()
+        reply = await self.send(call.method, call.target(), call.body, call.timeout_s)
+        if call.is_acl_lookup and call.timeout_s is not None:  # it may take a second request
+            call = replace(call, timeout_s=max(began + call.timeout_s - self.now(), 0))
+        return await self.result(call, reply)
 
     async def result(self, call: Call[T], reply: Reply) -> T:
         """What the answer to a call says. Raises APIError and NoAnswer."""

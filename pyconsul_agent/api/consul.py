@@ -13,8 +13,9 @@ from pyconsul_agent.api.client import Client
 from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.resolver import ServiceResolver
-from pyconsul_agent.api.transport import Reply, limit_of
+from pyconsul_agent.api.transport import CLOSED, Reply, limit_of
 from pyconsul_agent.api.transports.aio import AiohttpTransport
+from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -24,13 +25,22 @@ if TYPE_CHECKING:
 
 
 class Consul(Client):
-    """`async with Consul() as consul`. Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do."""
+    """`async with Consul() as consul`, or `consul = Consul()` and `await consul.aclose()` at the end.
+
+    Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do. It connects at its first call.
+    """
 
     def __init__(
-        self, url: str = "", *, token: str = "", tls: ssl.SSLContext | None = None, timeout: Duration | None = None
+        self,
+        url: str = "",
+        *,
+        token: str = "",
+        tls: ssl.SSLContext | None = None,
+        timeout: Duration | None = None,
+        limits: Limits | None = None,
     ) -> None:
-        """`timeout` is that of calls without one of their own. Raises ConfigError."""
-        self._use(from_environment(os.environ, url, token, tls), timeout)
+        """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
+        self._use(from_environment(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection) -> Self:
@@ -39,10 +49,11 @@ class Consul(Client):
         self._use(connection, None)
         return self
 
-    def _use(self, connection: Connection, timeout: Duration | None) -> None:
-        self._connection = connection
+    def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
+        self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else seconds_of(timeout)
         self._transport: AiohttpTransport | None = None
+        self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
 
     def __repr__(self) -> str:
@@ -54,12 +65,17 @@ class Consul(Client):
         return self._connection.url
 
     async def __aenter__(self) -> Self:
-        if self._transport is not None:
+        if self._is_entered:
             raise ConsulError("this Consul is open already")
-        self._transport = AiohttpTransport(self._connection)
+        self._is_entered, self._is_closed = True, False
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close its connections. Calls and watches that wait in other tasks raise ConsulError."""
+        self._is_entered, self._is_closed = False, True
         transport, self._transport = self._transport, None
         if transport is not None:
             await transport.close()
@@ -73,8 +89,10 @@ class Consul(Client):
 
     async def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
+        if self._is_closed:
+            raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
         if self._transport is None:
-            raise ConsulError("Consul is used outside of `async with`")
+            self._transport = AiohttpTransport(self._connection, self._limits)
         return await self._transport.send(method, target, body, timeout=limit_of(target, timeout, self._timeout_s))
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:

@@ -14,10 +14,14 @@ TEXT_CHARACTERS_MAX = 2000
 
 
 class RequestFailed(ConsulError):
-    """A request without a good answer. `method` and `target` say which, where that is known."""
+    """A request without a good answer. `method` and `target` say which, where that is known.
+
+    `outcome_unknown` is True for a write that may have been done. If it is False, the request has changed nothing.
+    """
 
     method = ""
     target = ""
+    outcome_unknown = False
 
 
 class APIError(RequestFailed):
@@ -86,7 +90,9 @@ class ChangesGone(APIError):
 
 
 class NoAnswer(RequestFailed):
-    """No Consul answers there, or the connection broke: what was asked may have been done."""
+    """No Consul answers there, or the connection broke. `outcome_unknown` says whether a write had been sent."""
+
+    outcome_unknown = True
 
 
 class RequestTimeout(NoAnswer, TimeoutError):
@@ -112,15 +118,21 @@ def is_passing(error: RequestFailed) -> bool:
     return not isinstance(error, BadRequest) and (error.status >= 500 or error.status == HTTPStatus.TOO_MANY_REQUESTS)
 
 
-def no_answer(url: str, method: str, target: str, cause: Exception) -> NoAnswer:
+def no_answer(url: str, method: str, target: str, cause: Exception, *, was_sent: bool = True) -> NoAnswer:
     """The error for a failure of a transport."""
     is_late = isinstance(cause, TimeoutError)
     reason = "timed out" if is_late else str(cause) or type(cause).__name__
     if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote what came, as from the gRPC port
         reason = "that port does not speak HTTP/1"
-    error = (RequestTimeout if is_late else NoAnswer)(f"{url} does not answer: {reason}")
-    error.method, error.target = method, target
+    is_unknown = was_sent and _is_write(method)
+    doubt = "; the write may have been done" if is_unknown else ""
+    error = (RequestTimeout if is_late else NoAnswer)(f"{url} does not answer: {reason}{doubt}")
+    error.method, error.target, error.outcome_unknown = method, target, is_unknown
     return error
+
+
+def _is_write(method: str) -> bool:
+    return method.upper() not in ("GET", "HEAD")
 
 
 # --- refusals ------------------------------------------------------------------------------------------------------
@@ -129,9 +141,19 @@ _BY_STATUS: dict[int, type[APIError]] = {
     301: BadRequest, 400: BadRequest, 403: PermissionDenied, 404: NotFound, 405: BadRequest, 413: TooLarge,
     414: TooLarge, 429: RateLimited, 431: TooLarge,
 }  # fmt: skip
+_NO_LEADER_REACHED = (
+    "No cluster leader|No known Consul servers|node is not the leader|leadership transfer in progress"
+    "|Raft leader not found|Not ready to serve consistent reads|rpc error getting client"
+)
+"""Said before anything is done."""
+_LEADER_LOST = (
+    "leadership (lost|transfer)|raft is already shutdown|rpc error setting read deadline"
+    "|(^|rpc error making call: |failed to decode response: )((unexpected )?EOF$|i/o deadline reached|stream closed"
+    "|connection reset|session shutdown|keepalive timeout|connection write timeout|(read|write|dial) tcp)"
+)
+"""Said when the leader, or the connection to a server, went away during the request."""
 _BY_TEXT: tuple[tuple[str, type[APIError]], ...] = (
     ("ACL support disabled", ACLDisabled),
-    ("No cluster leader|No known Consul servers|node is not the leader|leadership (lost|transfer)", NoLeader),
     ("No path to datacenter|Remote DC has no server currently reachable", UnknownDatacenter),
     ("rate limit", RateLimited),
     ("Unknown (check|service)|does not have associated TTL|[Qq]uery not found|Cannot find", NotFound),
@@ -170,12 +192,17 @@ def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
         return gone
     text = _explained(method, unquote(target.partition("?")[0]), status, body)
     kind = _BY_STATUS.get(status) or next((kind for words, kind in _BY_TEXT if re.search(words, text)), APIError)
-    if status in (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR) and "ACL not found" in text:
+    said = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
+    if status >= 500 and re.search(f"{_NO_LEADER_REACHED}|{_LEADER_LOST}", said):
+        kind = NoLeader
+    elif status in (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR) and "ACL not found" in text:
         kind = TokenNotFound
     elif kind is APIError and body.startswith(b"Bad request"):
         kind = BadRequest
     error = kind(text, status)
     error.method, error.target, error.body = method, target, body
+    is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not re.search(_NO_LEADER_REACHED, said)
+    error.outcome_unknown = is_doubtful and _is_write(method)
     return error
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import re
+import socket
 from dataclasses import dataclass
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
@@ -21,6 +21,7 @@ BLOCKING_S = 300.0
 """Consul's `wait` when a blocking query names none."""
 JITTER = 17 / 16
 """Consul waits up to a sixteenth longer than it is asked to."""
+CLOSED = "this Consul has been closed"
 _UNSAFE = patterns.pattern(r"[^!-\"$-~]+")
 
 
@@ -71,9 +72,14 @@ def sendable(target: str, body: bytes) -> str:
     return _UNSAFE.sub(lambda found: quote(found[0]), target)
 
 
+def parameter(target: str, name: str) -> str:
+    """The first value of a query parameter, empty without one."""
+    return unquote(f"&{target.partition('?')[2]}".partition(f"&{name}=")[2].partition("&")[0])
+
+
 def is_blocking(target: str) -> bool:
     """Whether it is a blocking query."""
-    return "index=" in target or "hash=" in target
+    return bool(parameter(target, "index") or parameter(target, "hash"))
 
 
 def limit_of(target: str, timeout: Duration | None, default_s: float | None) -> Duration | None:
@@ -81,13 +87,24 @@ def limit_of(target: str, timeout: Duration | None, default_s: float | None) -> 
     return default_s if timeout is None and not is_blocking(target) else timeout
 
 
+def wait_s(target: str) -> float:
+    """How long a blocking query asks Consul to wait."""
+    try:
+        return seconds_of(parameter(target, "wait") or 0) or BLOCKING_S
+    except ValueError:  # Consul refuses it at once
+        return 0
+
+
 def silence_s(target: str) -> float:
     """How long Consul may send nothing: a blocking query is given its `wait` too."""
-    if not is_blocking(target):
-        return SILENCE_S
-    wait = re.search(r"[?&]wait=([^&]+)", target)
+    return max(SILENCE_S, wait_s(target) * JITTER + CONNECT_S) if is_blocking(target) else SILENCE_S
+
+
+def is_quiet(kept: socket.socket) -> bool:
+    """Whether the other side has neither closed a connection nor sent anything since the last answer."""
     try:
-        wait_s = seconds_of(unquote(wait[1])) if wait else 0
-    except ValueError:  # Consul refuses it at once
-        return SILENCE_S
-    return max(SILENCE_S, (wait_s or BLOCKING_S) * JITTER + CONNECT_S)
+        kept.setblocking(False)
+        socket.socket.recv(kept, 1, socket.MSG_PEEK)  # below TLS
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False

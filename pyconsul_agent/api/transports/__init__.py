@@ -1,1 +1,1 @@
-"""HTTP to a Consul: `aio` on aiohttp, `blocking` on http.client. An agent of this process needs neither."""
+"""HTTP to a Consul: `aio` on aiohttp, `blocking` on http.client, and their shared rules in `lanes` and `delivery`."""

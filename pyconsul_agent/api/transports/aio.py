@@ -2,54 +2,156 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+import socket
+from contextlib import AsyncExitStack, suppress
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakSet
 
 import aiohttp
+from aiohttp.connector import Connection as Link
 from yarl import URL
 
 from pyconsul_agent.api.connection import Connection
-from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import no_answer
-from pyconsul_agent.api.transport import CONNECT_S, Reply, index_of, sendable, silence_s
+from pyconsul_agent.api.durations import Duration
+from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, index_of, is_quiet, sendable
+from pyconsul_agent.api.transports.delivery import Delivery
+from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.timeouts import timeout as time_limit
 from pyconsul_agent.errors import ConsulError
 
-TIMEOUT_S_MIN = 0.001
-"""To aiohttp a time-out of 0 is none."""
+_DELIVERY: ContextVar[Delivery] = ContextVar("delivery")
+"""The request for which a connector is asked. aiohttp asks it in the task of the caller."""
+
+
+class _Once(aiohttp.BaseConnector):
+    """Gives a write one connection only.
+
+    aiohttp sends a PUT or DELETE again when its connection breaks, and has no public switch for that. Consul's are not
+    idempotent: a compare-and-set, a new session, an event.
+    """
+
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        super().__init__(*arguments, **named)
+        self._used: WeakSet[object] = WeakSet()
+
+    async def connect(self, *arguments: Any, **named: Any) -> Link:
+        delivery = _DELIVERY.get()
+        is_write = delivery.method != "GET"
+        if is_write and delivery.was_sent:
+            raise aiohttp.ServerDisconnectedError
+        link = await super().connect(*arguments, **named)
+        while is_write and link.protocol in self._used and not _is_open(link):
+            link.close()
+            link = await super().connect(*arguments, **named)
+        self._used.add(link.protocol)
+        delivery.was_sent = True
+        return link
+
+
+class _TCP(_Once, aiohttp.TCPConnector):
+    pass
+
+
+class _Unix(_Once, aiohttp.UnixConnector):
+    pass
+
+
+def _is_open(link: Link) -> bool:
+    """Whether a kept connection is still good. A loop that was busy has not yet seen that the agent closed it."""
+    own = link.transport.get_extra_info("socket") if link.transport else None
+    if own is None:
+        return False
+    with socket.fromfd(own.fileno(), own.family, own.type) as copy:
+        return is_quiet(copy)
 
 
 class AiohttpTransport:
     """See `transport.Transport`. It belongs to the event loop in which it is made."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, limits: Limits | None = None) -> None:
         self._connection = connection
+        self._tls = connection.context()
         self._base = "http://localhost" if connection.unix_path else connection.url
-        connector = (
-            aiohttp.UnixConnector(connection.unix_path, limit=0)
-            if connection.unix_path
-            else aiohttp.TCPConnector(limit=0, ssl=connection.context() or True)
-        )
-        self._session = aiohttp.ClientSession(connector=connector, headers=connection.headers)
+        self._loop = asyncio.get_running_loop()
+        self._lanes = shared_lanes(connection.url, limits or Limits(), self._loop)
+        self._sessions: dict[Lane, aiohttp.ClientSession] = {}
+        self._waiting: set[asyncio.Event] = set()
+        self._is_closed = False
 
     async def send(self, method: str, target: str, body: bytes, *, timeout: Duration | None = None) -> Reply:
-        """`timeout` bounds the whole request. Raises NoAnswer."""
-        target = sendable(target, body)
-        limits = aiohttp.ClientTimeout(
-            total=None if timeout is None else max(seconds_of(timeout), TIMEOUT_S_MIN),
-            sock_connect=CONNECT_S,
-            sock_read=silence_s(target) if timeout is None else None,
-            ceil_threshold=math.inf,
-        )
+        """`timeout` bounds the whole call. Raises NoAnswer."""
+        if asyncio.get_running_loop() is not self._loop:
+            raise ConsulError("this Consul is open in another event loop")
+        delivery = Delivery(self._connection.url, self._lanes, method.upper(), sendable(target, body), timeout)
+        if pause_s := delivery.poll_if_crowded():
+            await sleep(pause_s)
+        lane, turn = delivery.lane, asyncio.Event()
         try:
-            async with self._session.request(
-                method, URL(self._base + target, encoded=True), data=body, allow_redirects=False,
+            lane.turns.append(turn)
+            if not lane.admits(turn):
+                await self._wait(delivery, turn)
+            while True:
+                try:
+                    reply = await self._attempt(delivery, body)
+                    if (again_s := delivery.pause_after(reply)) is None:
+                        return reply
+                except (aiohttp.ClientError, TimeoutError) as error:
+                    self._check_open()
+                    again_s = delivery.pause_after_failure(error)
+                await sleep(again_s)
+        finally:
+            lane.turns.remove(turn)
+            lane.wake()
+
+    async def _wait(self, delivery: Delivery, turn: asyncio.Event) -> None:
+        self._waiting.add(turn)
+        try:
+            while not (turn.is_set() or self._is_closed):
+                left_s = delivery.turn_s()
+                with suppress(TimeoutError):  # `turn_s` raises the error
+                    async with time_limit(left_s):
+                        await turn.wait()
+        finally:
+            self._waiting.remove(turn)
+
+    async def _attempt(self, delivery: Delivery, body: bytes) -> Reply:
+        self._check_open()
+        outer = _DELIVERY.set(delivery)
+        try:
+            limits = aiohttp.ClientTimeout(
+                total=delivery.left_s(), sock_connect=CONNECT_S, sock_read=delivery.silence_s, ceil_threshold=math.inf
+            )
+            async with self._session(delivery.lane).request(
+                delivery.method, URL(self._base + delivery.target, encoded=True), data=body, allow_redirects=False,
                 server_hostname=self._connection.server_name, timeout=limits,
             ) as answer:  # fmt: skip
                 return Reply(answer.status, index_of(answer.headers.get("X-Consul-Index")), await answer.read())
-        except (aiohttp.ClientError, TimeoutError) as error:
-            if self._session.closed:
-                raise ConsulError("this Consul has been closed") from None
-            raise no_answer(self._connection.url, method, target, error) from error
+        finally:
+            with suppress(ValueError):  # the collector closes an abandoned coroutine in another context
+                _DELIVERY.reset(outer)
+
+    def _session(self, lane: Lane) -> aiohttp.ClientSession:
+        """Each lane keeps its own connections, and bounds their number."""
+        if lane not in self._sessions:
+            path = self._connection.unix_path
+            options: dict[str, Any] = {"limit": 0, "keepalive_timeout": lane.idle_s}
+            connector = _Unix(path, **options) if path else _TCP(ssl=self._tls or True, **options)
+            self._sessions[lane] = aiohttp.ClientSession(connector=connector, headers=self._connection.headers)
+        return self._sessions[lane]
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ConsulError(CLOSED) from None
 
     async def close(self) -> None:
-        """Close every connection."""
-        await self._session.close()
+        """Close every connection, also in a task that is cancelled meanwhile. Calls that wait raise ConsulError."""
+        self._is_closed = True
+        for turn in self._waiting:
+            turn.set()
+        async with AsyncExitStack() as stack:
+            for session in self._sessions.values():
+                stack.push_async_callback(session.close)

@@ -73,7 +73,7 @@ def test_every_route_has_a_typed_call_or_a_reason():
 
 
 def test_both_forms_have_the_same_names_and_arguments():
-    names = {name for name in dir(Consul("localhost")) if name[0] != "_"} - {"connector", "resolver"}
+    names = {name for name in dir(Consul("localhost")) if name[0] != "_"} - {"aclose", "connector", "resolver"}
     only_blocking = {"close", "requests_adapter", "settings_source"}
     assert names | only_blocking == {name for name in dir(sync.Consul("localhost")) if name[0] != "_"}
     for name in (name for name in names if callable(getattr(Consul, name))):

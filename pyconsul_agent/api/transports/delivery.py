@@ -1,0 +1,117 @@
+"""The course of one request on either transport: its deadline, its lane, and when it is sent again. No I/O."""
+
+from __future__ import annotations
+
+import math
+import random
+import re
+import ssl
+from http import HTTPStatus
+
+from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.errors import RequestTimeout, no_answer
+from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, silence_s, wait_s
+from pyconsul_agent.api.transports.lanes import Lanes
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env import boot_clock
+
+TIMEOUT_S_MIN = 0.001
+"""A time-out of 0 is none to aiohttp, and makes a socket non-blocking."""
+TURN_S = SILENCE_S
+"""How long a call without a `timeout` waits for its turn."""
+LIMITED_S = 30.0
+"""How long a call without a `timeout` is repeated while the agent answers 429."""
+PAUSE_S = 0.02
+PAUSE_S_MAX = 1.0
+LAST_ATTEMPT_S = 0.1
+"""What the last attempt after a 429 has of the time-out."""
+POLL_S = 1.0
+"""The pause of a blocking query that finds its lane full."""
+WARNING_S = 60.0
+"""Between warnings about that."""
+_HANDSHAKE_ENDED = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+
+
+class Delivery:
+    """One request, from the call to its answer."""
+
+    def __init__(self, url: str, lanes: Lanes, method: str, target: str, timeout: Duration | None) -> None:
+        self._url, self._lanes = url, lanes
+        self.method, self.target = method, target
+        self.lane = lanes.of(method, target)
+        self.was_sent = False
+        """Whether the present attempt has a connection, so that the agent may have the request."""
+        self._began = boot_clock.now()
+        self._end = None if timeout is None else self._began + max(seconds_of(timeout), TIMEOUT_S_MIN)
+        self.silence_s = silence_s(target) if timeout is None else None
+        self._refusals = 0
+        self._handshakes_end = 0.0
+
+    def left_s(self) -> float | None:
+        """What remains of the time-out, None without one. Raises TimeoutError."""
+        if self._end is None:
+            return None
+        if (left_s := self._end - boot_clock.now()) <= 0:
+            raise TimeoutError
+        return max(left_s, TIMEOUT_S_MIN)
+
+    def turn_s(self) -> float:
+        """How much longer it may wait for its turn. Raises RequestTimeout."""
+        left_s = (self._end or self._began + TURN_S) - boot_clock.now()
+        if left_s <= 0:
+            busy = f"the {self.lane.size} connections for such requests were busy"
+            error = RequestTimeout(f"{self._url} does not answer: timed out unsent, {busy}")
+            error.method, error.target, error.outcome_unknown = self.method, self.target, False
+            raise error
+        return left_s
+
+    def poll_if_crowded(self) -> float:
+        """Turn a blocking query whose lane is full into a call that does not wait. Returns the pause before it."""
+        lanes = self._lanes
+        if self.lane is not lanes.watches or len(self.lane.turns) < self.lane.size:
+            return 0
+        if lanes.warned_at is None or self._began >= lanes.warned_at + WARNING_S:
+            from pyconsul_agent.api.caller import LOG  # commands do without `logging`
+
+            lanes.warned_at = self._began
+            LOG.warning(
+                "more than %d watches and locks wait at %s: the others ask every second; see Limits(watches=...)",
+                self.lane.size, self._url,
+            )  # fmt: skip
+        pause_s = min(POLL_S, wait_s(self.target), POLL_S if self._end is None else (self._end - self._began) / 2)
+        path, _, query = self.target.partition("?")
+        kept = [pair for pair in query.split("&") if not pair.startswith("wait=")]
+        self.target, self.lane = f"{path}?{'&'.join(kept)}&wait=1ms", lanes.calls
+        return pause_s
+
+    def pause_after(self, reply: Reply) -> float | None:
+        """How long to wait before it is sent again. None if this answer is the result."""
+        return self._pause((self._end or self._began + LIMITED_S) - boot_clock.now()) if _is_limited(reply) else None
+
+    def pause_after_failure(self, cause: Exception) -> float:
+        """How long to wait before the next attempt. Raises NoAnswer if there is none.
+
+        On its TLS port an agent that is full cannot say 429: it closes the connection within the handshake.
+        """
+        if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_ENDED):
+            now = boot_clock.now()
+            self._handshakes_end = self._handshakes_end or min(now + CONNECT_S, self._end or math.inf)
+            if (pause_s := self._pause(self._handshakes_end - now)) is not None:
+                return pause_s
+        raise no_answer(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
+
+    def _pause(self, left_s: float) -> float | None:
+        if left_s <= LAST_ATTEMPT_S:
+            return None
+        pause_s = backoff_s(self._refusals, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
+        self.was_sent, self._refusals = False, self._refusals + 1
+        return min(pause_s, left_s - LAST_ATTEMPT_S)
+
+
+def _is_limited(reply: Reply) -> bool:
+    """Whether a limit of Consul kept the request from being carried out. Reports of health use the status too."""
+    return (
+        reply.status == HTTPStatus.TOO_MANY_REQUESTS
+        and not reply.body.lstrip().startswith((b"{", b"["))
+        and re.search(rb"(?i)rate limit", reply.body) is not None
+    )

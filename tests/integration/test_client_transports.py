@@ -1,0 +1,292 @@
+"""Both transports against servers that break, stall and refuse: what is sent, on how many connections, for how long."""
+
+import asyncio
+import inspect
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, aclosing, closing, suppress
+from functools import partial
+
+import anyio
+import pytest
+
+from pyconsul_agent import Agent, Consul, ConsulError, Limits, NoAnswer, NoLeader, RateLimited, RequestTimeout, sync
+from pyconsul_agent.api.errors import is_passing, refusal
+from pyconsul_agent.api.transports import delivery, lanes
+from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY
+
+PATIENCE_S = 30.0
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue"
+WATCH = "/v1/kv/held?index=5&wait=60s"
+
+
+class Server:
+    """Answers with `answers` in turn, then with OK. Targets with `held` in them wait for `released`."""
+
+    def __init__(self):
+        self.seen, self.answers, self.open, self.most = [], [], {}, 0
+        self.released = asyncio.Event()
+
+    async def serve(self, reader, writer):
+        self.open[writer] = asyncio.current_task()
+        self.most = max(self.most, len(self.open))
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            while await self.answer((await reader.readuntil(b"\r\n\r\n")).decode().split()[1], writer):
+                pass
+        del self.open[writer]
+
+    async def answer(self, target, writer):
+        self.seen.append(target)
+        if "held" in target and "wait=1ms" not in target:
+            await self.released.wait()
+        if "trickle" in target:
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")
+            while not self.released.is_set():
+                writer.write(b".")
+                await writer.drain()
+                await asyncio.sleep(0.01)
+        answer = self.answers.pop(0) if self.answers else OK
+        writer.write(answer)
+        return answer == OK
+
+
+@pytest.fixture
+async def server():
+    server = Server()
+    async with await asyncio.start_server(server.serve, "127.0.0.1", 0) as listener:
+        server.url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        yield server
+        server.released.set()
+        for writer in server.open:
+            writer.close()
+        await until(lambda: not server.open)
+
+
+async def until(holds):
+    async with asyncio.timeout(PATIENCE_S):
+        while not holds():
+            await asyncio.sleep(0.005)
+
+
+@pytest.fixture(params=[Consul, sync.Consul], ids=["asyncio", "blocking"])
+async def connect(request, server):
+    """Makes clients. `client.run(client.send, ...)` is a future for either kind."""
+    loop = asyncio.get_running_loop()
+
+    def run(call, *arguments, **named):
+        if inspect.iscoroutinefunction(call):
+            return asyncio.ensure_future(call(*arguments, **named))
+        return loop.run_in_executor(pool, partial(call, *arguments, **named))
+
+    def connect(url=server.url, **options):
+        client = request.param(url, **options)
+        client.run, client.ask = run, partial(run, client.send)
+        client.end = partial(run, getattr(client, "aclose", None) or client.close)
+        stack.push_async_callback(client.aclose) if request.param is Consul else stack.callback(client.close)
+        return client
+
+    with ThreadPoolExecutor(64) as pool:
+        async with AsyncExitStack() as stack:
+            yield connect
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE", "POST"])
+@pytest.mark.parametrize("answer", [b"", OK[:12], OK[:-1]], ids=["before", "head", "body"])
+async def test_a_write_whose_answer_is_lost_is_sent_once(connect, server, method, answer):
+    client = connect()
+    await client.ask("GET", "/first")
+    server.answers = [answer]
+    with pytest.raises(NoAnswer, match="the write may have been done") as raised:
+        await client.ask(method, "/write")
+    assert raised.value.outcome_unknown and is_passing(raised.value)
+    assert server.seen == ["/first", "/write"]
+
+
+async def test_a_read_is_repeated_when_its_kept_connection_breaks(connect, server):
+    client = connect()
+    server.answers = [OK, b""]
+    assert [(await client.ask("GET", "/read")).status for _ in range(2)] == [200, 200]
+
+
+async def test_a_write_that_found_no_connection_is_known_not_to_be_done(connect):
+    with socket.socket() as refusing, pytest.raises(NoAnswer) as raised:
+        refusing.bind(("127.0.0.1", 0))
+        await connect(f"127.0.0.1:{refusing.getsockname()[1]}").ask("PUT", "/write")
+    assert not raised.value.outcome_unknown
+
+
+async def test_a_write_takes_no_connection_that_was_closed_while_the_loop_was_busy():
+    with sync.Agent() as agent:
+        async with aclosing(Consul(agent.url)) as consul:
+            assert await consul.kv.put("a", "1")
+            agent.restart()
+            assert await consul.kv.put("a", "2")
+
+
+async def test_a_burst_of_several_clients_shares_the_limit_and_delays_no_renewal(connect, server):
+    one, other = connect(), connect()
+    burst = [client.ask("GET", "/v1/kv/held") for client in (one, other) for _ in range(20)]
+    await until(lambda: len(server.seen) >= Limits().calls)
+    urgent = ["/v1/session/renew/a", "/v1/session/destroy/a", "/v1/kv/a?flags=1&release=a", "/v1/agent/check/update/a"]
+    for target in urgent:
+        await one.ask("PUT", target)
+    await one.ask("GET", "/v1/kv/a?index=1")
+    with pytest.raises(RequestTimeout, match="unsent, the 16 connections") as raised:
+        await one.ask("PUT", "/v1/kv/release=a", timeout=0.05)
+    assert not raised.value.outcome_unknown
+    assert server.seen[Limits().calls :] == [*urgent, "/v1/kv/a?index=1"]
+    server.released.set()
+    assert {reply.status for reply in await asyncio.gather(*burst)} == {200}
+
+
+async def test_the_connections_of_a_burst_are_given_back(connect, server, monkeypatch):
+    monkeypatch.setattr(lanes, "IDLE_S", 0.05 if isinstance(connect("unused"), Consul) else 1e6)
+    client = connect()
+    burst = [client.ask("GET", "/held") for _ in range(Limits().calls)]
+    await until(lambda: len(server.open) == Limits().calls)
+    server.released.set()
+    await asyncio.gather(*burst)
+    await until(lambda: len(server.open) <= lanes.IDLE_MAX + 1)
+
+
+async def test_watches_beyond_the_limit_poll_with_one_warning(connect, server, monkeypatch, caplog):
+    monkeypatch.setattr(delivery, "POLL_S", 0.01)
+    client = connect(limits=Limits(watches=2))
+    waiting = [client.ask("GET", WATCH) for _ in range(2)]
+    await until(lambda: len(server.seen) == 2)
+    for _ in range(2):
+        await client.ask("GET", WATCH)
+    assert server.seen == [WATCH] * 2 + ["/v1/kv/held?index=5&wait=1ms"] * 2
+    assert [record.getMessage()[:19] for record in caplog.records] == ["more than 2 watches"]
+    server.released.set()
+    await asyncio.gather(*waiting)
+
+
+async def test_a_429_of_a_limit_is_waited_out_until_the_timeout(connect, server):
+    client = connect()
+    server.answers = [TOO_MANY] * 3
+    assert (await client.ask("PUT", "/write")).status == 200
+    assert len(server.seen) == 4
+    server.answers = [TOO_MANY] * 1000
+    with pytest.raises((RateLimited, RequestTimeout)):  # the latter on a machine too slow for the last attempt
+        await client.run(client.kv.get, "a", timeout=0.3)
+    assert server.answers
+
+
+async def test_a_429_that_reports_health_is_an_answer(connect, server):
+    server.answers = [b'HTTP/1.1 429 Too Many Requests\r\nContent-Length: 14\r\n\r\n["rate limit"]']
+    assert (await connect().ask("GET", "/v1/agent/health/service/name/web")).status == 429
+
+
+async def test_writes_get_through_an_agent_that_takes_few_connections(connect):
+    async with Agent(limits={"http_max_conns_per_client": 4}) as agent:
+        client = connect(agent.url)
+        assert all(await asyncio.gather(*(client.run(client.kv.put, f"k{n}", "1", cas=0) for n in range(40))))
+
+
+async def test_a_handshake_that_a_full_agent_ends_is_tried_again(connect, monkeypatch):
+    hellos = []
+
+    async def turn_away(reader, writer):
+        hellos.append(await reader.read(65536))
+        writer.write(b"" if len(hellos) < 3 else OK)  # the third is no TLS, which no waiting mends
+        writer.close()
+
+    monkeypatch.setattr(delivery, "CONNECT_S", PATIENCE_S)
+    async with await asyncio.start_server(turn_away, "127.0.0.1", 0) as listener:
+        with pytest.raises(NoAnswer) as raised:
+            await connect(f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}").ask("PUT", "/write")
+    assert (len(hellos), raised.value.outcome_unknown) == (3, False)
+
+
+async def test_a_timeout_ends_an_answer_that_trickles(connect):
+    async with asyncio.timeout(PATIENCE_S):
+        with pytest.raises(RequestTimeout):
+            await connect().ask("GET", "/trickle", timeout=0.2)
+
+
+async def test_closing_ends_the_calls_that_wait_for_their_turn(connect, server):
+    one, other = (connect(limits=Limits(calls=1)) for _ in range(2))
+    first = one.ask("GET", "/held")
+    await until(lambda: server.seen)
+    second = other.ask("GET", "/second")
+    await asyncio.sleep(0.01)
+    await other.end()
+    with pytest.raises(ConsulError, match="has been closed"):
+        await second
+    server.released.set()
+    await first
+
+
+async def test_a_call_that_is_cancelled_at_any_await_leaves_its_turn(server):
+    async with Consul(server.url, limits=Limits(calls=1)) as consul:
+        for steps in range(20):
+            calls = [asyncio.create_task(consul.send("PUT", f"/{steps}/{number}")) for number in range(3)]
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            calls[1].cancel()
+            calls[0].cancel()
+            await asyncio.wait(calls)
+            assert calls[2].result().status == 200
+    assert len(server.seen) == len(set(server.seen))
+
+
+async def test_a_cancelled_scope_of_anyio_closes_every_connection(server):
+    with anyio.CancelScope() as scope:
+        async with Consul(server.url) as consul:
+            for target in ("/call", "/v1/session/renew/a", "/v1/agent/check/pass/a"):
+                await consul.send("PUT", target)
+            scope.cancel()
+    await until(lambda: not server.open)
+
+
+async def test_a_client_of_another_event_loop_says_so(server):
+    async with aclosing(Consul(server.url)) as consul:
+        await consul.send("GET", "/first")
+        with ThreadPoolExecutor(1) as pool, pytest.raises(ConsulError, match="another event loop"):
+            pool.submit(asyncio.run, consul.send("GET", "/second")).result()
+
+
+async def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(server, monkeypatch):
+    with sync.Consul(server.url, limits=Limits(calls=1)) as consul:
+        thread = threading.Thread(target=consul.send, args=("GET", "/held"))
+        thread.start()
+        await until(lambda: server.seen)
+        with monkeypatch.context() as child:
+            child.setattr("os.getpid", lambda: 0)
+            assert (await asyncio.to_thread(consul.send, "GET", "/child", timeout=PATIENCE_S)).status == 200
+        server.released.set()
+        await asyncio.to_thread(thread.join)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_unknown"),
+    [
+        ("No cluster leader", False),
+        ("No known Consul servers", False),
+        ("Raft leader not found in server lookup mapping", False),
+        ("rpc error making call: Not ready to serve consistent reads", False),
+        ("rpc error getting client: failed to get conn: dial tcp 10.0.0.1:8300: connect: connection refused", False),
+        ("rpc error making call: rpc error getting client: failed to start stream: session shutdown", False),
+        ("raft apply failed: node is not the leader", False),
+        ("rpc error making call: EOF", True),
+        ("rpc error making call: rpc error making call: stream closed", True),
+        ("rpc error making call: i/o deadline reached", True),
+        ("raft apply failed: leadership lost while committing log", True),
+        ("raft apply failed: raft is already shutdown", True),
+    ],
+)
+def test_every_way_to_say_that_there_is_no_leader(text, is_unknown):
+    read, write = (refusal(method, "/v1/kv/a", 500, text.encode()) for method in ("GET", "PUT"))
+    assert isinstance(read, NoLeader) and isinstance(write, NoLeader)
+    assert (read.outcome_unknown, write.outcome_unknown) == (False, is_unknown)
+
+
+def test_a_truncated_upload_is_no_loss_of_the_leader():
+    assert not isinstance(refusal("PUT", "/v1/snapshot", 500, b"failed to read snapshot: unexpected EOF"), NoLeader)
+
+
+def test_limits_are_above_zero():
+    with pytest.raises(ValueError, match="limit of calls"):
+        Limits(calls=0)
