@@ -24,6 +24,9 @@ LOG = logging.getLogger("pyconsul_agent")
 class Caller:
     """Asks a Consul from an event loop, and raises what it refuses."""
 
+    preludes: tuple[Callable[[float | None], Coroutine[Any, Any, None]], ...] = ()
+    """What must be asked before any further call, each within a time-out: where a new watch of changes begins."""
+
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
@@ -45,11 +48,17 @@ class Caller:
 
     async def perform(self, call: Call[T]) -> T:
         """The result of a call. Raises APIError and NoAnswer."""
+        for prelude in self.preludes:
+            began = self.now()
+            await prelude(None if call.timeout_s is None else call.timeout_s / 2)
+            call = self._rest_of(call, began)
         began = self.now()
         reply = await self.send(call.method, call.target(), call.body, call.timeout_s)
-        if call.is_acl_lookup and call.timeout_s is not None:  # it may take a second request
-            call = replace(call, timeout_s=max(began + call.timeout_s - self.now(), 0))
-        return await self.result(call, reply)
+        return await self.result(self._rest_of(call, began) if call.is_acl_lookup else call, reply)
+
+    def _rest_of(self, call: Call[T], began: float) -> Call[T]:
+        """The call with what is left of its time-out, for a further request."""
+        return call if call.timeout_s is None else replace(call, timeout_s=max(began + call.timeout_s - self.now(), 0))
 
     async def result(self, call: Call[T], reply: Reply) -> T:
         """What the answer to a call says. Raises APIError and NoAnswer."""

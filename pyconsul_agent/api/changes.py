@@ -6,16 +6,18 @@ import base64
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Literal, TypedDict, cast
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import LOG, BlockingCaller, Caller, finish
 from pyconsul_agent.api.calls import Call, Query, ReadOptions, check_names, reading
 from pyconsul_agent.api.errors import ChangesGone, RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.transport import CONNECT_S, JITTER
 from pyconsul_agent.api.watching import PAUSE_S, PAUSE_S_MAX, POLL_S, WAIT_S, wait_text
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.errors import ConsulError
 
 PATH = "/v1/changes"
 Kind = Literal["kv", "node", "service", "check"]
@@ -133,13 +135,48 @@ def _value(row: Any) -> bytes | None:
 
 
 class Follower:
-    """Every change after an index, each once; without an index, after the first call."""
+    """Every change after an index, each once; without an index, after the moment at which it is made.
+
+    A blocking caller asks for that position at once. Under asyncio a task does, and no call of the same client
+    overtakes it; nor does one after an outage, so that what a program reads next is never older than the position.
+    """
 
     def __init__(self, caller: Caller, index: int | None, options: ChangeOptions) -> None:
         self._caller = caller
         self._call = read_changes(options, {})
         self._index = index
         self._waiting: deque[Change] = deque()
+        if index is None:
+            caller.preludes += (self._try_to_begin,)
+            self._ask_at_once()
+
+    def _ask_at_once(self) -> None:
+        if isinstance(self._caller, BlockingCaller):
+            finish(self._try_to_begin(self._call.timeout_s))
+            return
+        import asyncio  # blocking programs do without it
+
+        with suppress(RuntimeError):  # no loop runs yet
+            self._task = asyncio.get_running_loop().create_task(self._try_to_begin(self._call.timeout_s))
+
+    async def _try_to_begin(self, limit_s: float | None) -> None:
+        """`next` meets the same error again, and raises it or waits it out."""
+        try:
+            await self._begin(CONNECT_S if limit_s is None else min(limit_s, CONNECT_S))
+        except ConsulError as error:
+            if not (isinstance(error, RequestFailed) and is_passing(error)):
+                self._let_calls_pass()
+
+    async def _begin(self, limit_s: float) -> None:
+        if self._index is None:
+            present = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
+            index = present.result(await self._caller.send("GET", present.target(), b"", limit_s)).index
+            if self._index is None:  # of two answers the first counts: no call has overtaken it
+                self._index = index
+        self._let_calls_pass()
+
+    def _let_calls_pass(self) -> None:
+        self._caller.preludes = tuple(each for each in self._caller.preludes if each != self._try_to_begin)
 
     async def next(self) -> Change:
         """Waits out outages. Raises ChangesGone, other APIErrors that no waiting can mend, and RequestTimeout."""
@@ -166,9 +203,7 @@ class Follower:
 
     async def _read(self, wait_s: float) -> None:
         call = self._call
-        if self._index is None:
-            present = replace(call, query={"newest": True, "limit": 1, "dc": call.query.get("dc")})
-            self._index = (await self._caller.perform(present)).index
+        await self._begin(min(wait_s + POLL_S, CONNECT_S))
         query = {**call.query, "index": self._index, "wait": wait_text(wait_s)}
         limit_s = wait_s * JITTER + (CONNECT_S if wait_s >= WAIT_S else POLL_S)
         found = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
