@@ -18,6 +18,7 @@ class KVSettingsSource(EnvSettingsSource):
     def __init__(self, settings: type[BaseSettings], folder: str, entries: Sequence[Entry]) -> None:
         self._folder, self._entries = folder, entries
         super().__init__(settings, env_prefix="", env_nested_delimiter="/")
+        self.maxsplit = -1  # `env_nested_max_split` is for a delimiter that also stands within names
 
     def __repr__(self) -> str:
         return f"KVSettingsSource({self._folder!r})"
@@ -36,8 +37,10 @@ class KVSettingsSource(EnvSettingsSource):
                 text = entry.value.decode("utf-8-sig")
             except UnicodeDecodeError:
                 raise ConfigError(f"the value of {entry.key} is not UTF-8") from None
-            values[name] = text
-        return values
+            line = text.removesuffix("\n").removesuffix("\r")  # as `echo` and editors end it
+            values[name] = text if "\n" in line else line
+        folders = {name[:end] for name in values for end, letter in enumerate(name) if letter == "/"}
+        return {name: value for name, value in values.items() if value or name not in folders}
 
     def __call__(self) -> dict[str, object]:
         """See pydantic-settings."""
