@@ -12,6 +12,7 @@ from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
@@ -56,6 +57,7 @@ class Consul(BlockingClient):
         self._timeout_s = None if timeout is None else seconds_of(timeout)
         self._transport = HTTPTransport(connection, limits)
         super().__init__(BlockingCaller(self))
+        self._directory = BlockingDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
         return f"sync.Consul({self.url!r})"
@@ -83,6 +85,7 @@ class Consul(BlockingClient):
     def close(self) -> None:
         """Close its connections. Calls and watches that wait in other threads raise ConsulError."""
         self._transport.close()
+        self._directory.close()
 
     def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
@@ -92,13 +95,13 @@ class Consul(BlockingClient):
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""
         from pyconsul_agent.api.for_httpx import ServiceTransport
 
-        return ServiceTransport(self._caller, **options)
+        return ServiceTransport(self._directory, **options)
 
     def requests_adapter(self, **options: Any) -> HTTPAdapter:
         """For `session.mount("http://", ...)`: service names as hosts. Takes the options of `HTTPAdapter`."""
         from pyconsul_agent.api.for_requests import ServiceAdapter
 
-        return ServiceAdapter(self._caller, **options)
+        return ServiceAdapter(self._directory, **options)
 
     def settings_source(
         self, settings: type[BaseSettings], prefix: str, **options: Unpack[ReadOptions]

@@ -12,7 +12,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.resolver import ServiceResolver
+from pyconsul_agent.api.resolver import AsyncDirectory, ServiceConnector, ServiceResolver
 from pyconsul_agent.api.transport import CLOSED, Reply, limit_of
 from pyconsul_agent.api.transports.aio import AiohttpTransport
 from pyconsul_agent.api.transports.lanes import Limits
@@ -55,6 +55,7 @@ class Consul(Client):
         self._transport: AiohttpTransport | None = None
         self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
+        self._directory = AsyncDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
         return f"Consul({self.url!r})"
@@ -77,8 +78,11 @@ class Consul(Client):
         """Close its connections. Calls and watches that wait in other tasks raise ConsulError."""
         self._is_entered, self._is_closed = False, True
         transport, self._transport = self._transport, None
-        if transport is not None:
-            await transport.close()
+        try:
+            await self._directory.close()
+        finally:
+            if transport is not None:
+                await transport.close()
 
     if not TYPE_CHECKING:
 
@@ -100,23 +104,23 @@ class Consul(Client):
 
         With `dns`, host and port of Consul's DNS interface, that is asked, which knows prepared queries too.
         """
-        return ServiceResolver(self._caller, dns)
+        return ServiceResolver(self._caller, dns, directory=self._directory)
 
     def connector(self, *, dns: tuple[str, int] | None = None) -> aiohttp.TCPConnector:
         """For `aiohttp.ClientSession(connector=...)`: `resolver` for every request.
 
         A connection that was kept would go on to an instance that has become critical.
         """
-        return aiohttp.TCPConnector(resolver=self.resolver(dns=dns), use_dns_cache=False, force_close=True)
+        return ServiceConnector(self.resolver(dns=dns))
 
     def httpx_transport(self, **options: Any) -> httpx.AsyncBaseTransport:
         """For `httpx.AsyncClient(transport=...)`: service names as hosts. Takes the options of `AsyncHTTPTransport`."""
         from pyconsul_agent.api.for_httpx import AsyncServiceTransport
 
-        return AsyncServiceTransport(self._caller, **options)
+        return AsyncServiceTransport(self._directory, **options)
 
     def tls(self, service: str) -> ServiceTLS:
         """Mutual TLS as this service, with certificates that renew themselves: `async with consul.tls("web")`."""
         from pyconsul_agent.api.connect.service import ServiceTLS
 
-        return ServiceTLS(self._caller, service)
+        return ServiceTLS(self._caller, service, self._directory)

@@ -1,17 +1,16 @@
-"""Service names as hosts, for every HTTP library: the choice of instances, and when the next one may be tried."""
+"""Service names as hosts, for every HTTP library: the choice of instances, and when the next may be tried. No I/O."""
 
 from __future__ import annotations
 
+import functools
+import itertools
 import random
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 
 from pyconsul_agent import patterns
-from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import ReadOptions, reading
-from pyconsul_agent.api.health import Instance, read_instances
-from pyconsul_agent.api.rows import document, many
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.env import boot_clock
 
 NAME = patterns.pattern(r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service(?:\.(?P<dc>[^.]+))?\.consul\.?", re.IGNORECASE)
 PLACED = patterns.pattern(
@@ -19,88 +18,111 @@ PLACED = patterns.pattern(
     r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.(?:(?P<place>local|nearest)|tagged(?:\.(?P<dc>[^.]+))?)\.consul\.?",
     re.IGNORECASE,
 )
-FAILOVERS_MAX = 8
+NAMES_MAX = 1024
 NONE_PASSING = "no instance is passing"
 IDEMPOTENT = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 """RFC 9110, 9.2.2."""
 SENDS_MAX = 3
 """A request that kills its server must not reach every instance."""
+AVOIDED_S = 10.0
+"""How long an instance that took no connection comes last."""
 
 Destination = tuple[str, int]
 """Address and port. A service without a port has 0, and takes that of the URL."""
 
 
+@dataclass(frozen=True, slots=True)
+class ServiceName:
+    """What a host name asks for. `place` is "local", "nearest" or empty."""
+
+    service: str
+    tags: tuple[str, ...]
+    datacenter: str
+    place: str
+
+
+@functools.lru_cache(NAMES_MAX)
+def service_name(host: str) -> ServiceName | None:
+    """Of `[tag.]name.service[.datacenter].consul`, or a name by place: `local`, `nearest`, `tagged`. Else None."""
+    if asked := NAME.fullmatch(host):
+        return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), asked["dc"] or "", "")
+    if asked := PLACED.fullmatch(host):
+        tags = () if not asked["tag"] else (asked["tag"],) if asked["place"] else tuple(asked["tag"].split("."))
+        return ServiceName(asked["service"], tags, asked["dc"] or "", (asked["place"] or "").lower())
+    return None
+
+
 def is_service(host: str) -> bool:
-    """Whether it is `[tag.]name.service[.datacenter].consul`, or a name by place: `local`, `nearest`, `tagged`."""
-    return (NAME.fullmatch(host) or PLACED.fullmatch(host)) is not None
+    """Whether it is the name of a service."""
+    return service_name(host) is not None
 
 
 def is_nearest(host: str) -> bool:
     """Whether the order of its instances counts."""
-    asked = PLACED.fullmatch(host)
-    return asked is not None and (asked["place"] or "").lower() == "nearest"
+    name = service_name(host)
+    return name is not None and name.place == "nearest"
 
 
-async def destinations(
-    caller: Caller, host: str, *, via: str = "service", timeout_s: float | None = None
-) -> list[Destination]:
-    """The passing instances behind a service's host name, in the order in which to try them. Raises ConsulError."""
-    asked = NAME.fullmatch(host) or PLACED.fullmatch(host)
-    assert asked is not None, "is_service"
-    place = (asked.groupdict().get("place", "service") or "tagged").lower()
-    tags = asked["tag"].split(".") if place == "tagged" and asked["tag"] else asked["tag"]
-    options: ReadOptions = {"timeout": timeout_s}
+class Destinations:
+    """The passing instances of a service with their weights. Iterating gives the order for one request."""
 
-    async def passing(datacenter: str | None, near: str = "") -> list[Instance]:
-        query = {"passing": True, "tag": tags, "dc": datacenter, "near": near}
-        return await caller.perform(read_instances(asked["service"], query, options, via))
+    def __init__(self, weighted: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
+        """With `is_ordered` the given order counts instead of the weights."""
+        self._weights = {destination: max(weight, 1) for destination, weight in weighted}
+        self._all, self._sums = list(self._weights), list(itertools.accumulate(self._weights.values()))
+        self._is_ordered = is_ordered
+        self._avoided: dict[Destination, float] = {}
 
-    found = await passing(asked["dc"], "_agent" if place == "nearest" else "")
-    if place == "local":
-        own = await caller.perform(reading("/v1/agent/self", document, options))
-        found = [instance for instance in found if instance.node == own["Config"]["NodeName"]]
-    elif place == "nearest" and found:
-        return list(dict.fromkeys((instance.address, instance.port) for instance in found))
-    elif place == "nearest":
-        found = await _elsewhere(await caller.perform(reading("/v1/catalog/datacenters", many(str), options)), passing)
-    return drawn([(instance.address, instance.port) for instance in found])
+    def __len__(self) -> int:
+        return len(self._all)
 
+    def __iter__(self) -> Iterator[Destination]:
+        last = []
+        for destination in self._all if self._is_ordered else self._drawn():
+            if destination in self._avoided and boot_clock.now() < self._avoided[destination]:
+                last.append(destination)
+            else:
+                yield destination
+        yield from last
 
-async def _elsewhere(datacenters: list[str], passing: Callable[[str], Awaitable[list[Instance]]]) -> list[Instance]:
-    """The instances of the first datacenter that has some. Raises ConsulError if none has and one did not answer."""
-    failure = None
-    for datacenter in datacenters[: 1 + FAILOVERS_MAX]:
-        try:
-            if found := await passing(datacenter):
-                return found
-        except ConsulError as error:
-            failure = error
-    if failure is not None:
-        raise failure
-    return []
+    def _drawn(self) -> Iterator[Destination]:
+        """At random by weight, each once. Most requests need only the first, which costs no sorting."""
+        if self._all:
+            (first,) = random.choices(self._all, cum_weights=self._sums)  # noqa: S311
+            yield first
+            others = (each for each in self._all if each != first)
+            yield from sorted(others, key=lambda each: random.expovariate(self._weights[each]))
 
+    def avoid(self, destination: Destination) -> None:
+        """Let one that took no connection come last for a while."""
+        self._avoided[destination] = boot_clock.now() + AVOIDED_S
 
-def drawn(found: list[Destination]) -> list[Destination]:
-    """Each destination once, in random order."""
-    distinct = list(dict.fromkeys(found))
-    random.shuffle(distinct)
-    return distinct
+    def inherit(self, earlier: Destinations) -> None:
+        """Go on avoiding those that are still there."""
+        self._avoided = {each: until for each, until in earlier._avoided.copy().items() if each in self._weights}
 
 
 class Attempts:
-    """The way of one request through the instances of a service."""
+    """The way of one request through the instances of a service, of which there is at least one."""
 
-    def __init__(self, found: list[Destination], method: str, *, is_replayable: bool) -> None:
-        """`is_replayable` says that the body can be sent twice. Raises ConsulError without instances."""
-        if not found:
-            raise ConsulError(NONE_PASSING)
-        self.destination, *self._others = found
-        self._sends_left = SENDS_MAX if is_replayable and method.upper() in IDEMPOTENT else 1
+    def __init__(self, found: Destinations, method: str, *, is_replayable: bool) -> None:
+        """`is_replayable` says that the body can be sent twice."""
+        self._found, self._others = found, iter(found)
+        self.destination = next(self._others)
+        self._is_idempotent = method.upper() in IDEMPOTENT
+        self._sends_left = SENDS_MAX if is_replayable else 1
 
-    def advance(self, *, was_connected: bool) -> bool:
-        """Move `destination` on after a failure. False if no instance is left, or a retry is not safe."""
+    def advance(self, *, was_connected: bool, is_wanted: bool = False) -> bool:
+        """Move `destination` on after a failure. False if no instance is left, or a retry is not safe.
+
+        `is_wanted` says that the application has asked its library for this retry. Then any method is repeated, at the
+        same instance if no other is left, but within the same limit of sends.
+        """
+        if not was_connected:
+            self._found.avoid(self.destination)
         self._sends_left -= was_connected
-        if not (self._others and self._sends_left):
+        if was_connected and not (self._sends_left and (self._is_idempotent or is_wanted)):
             return False
-        self.destination = self._others.pop(0)
-        return True
+        following = next(self._others, None)
+        self.destination = following or self.destination
+        return following is not None or (was_connected and is_wanted)

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.api.caller import Caller, finish
-from pyconsul_agent.api.discovery import Attempts, Destination, destinations, is_service
+from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.directory import Directory
+from pyconsul_agent.api.discovery import Attempts, Destination, is_service
 from pyconsul_agent.api.extras import extra
 from pyconsul_agent.errors import ConsulError
 
@@ -36,8 +37,8 @@ class _Pools(Generic[T]):
 class ServiceTransport(httpx.BaseTransport):
     """For `httpx.Client`. Made by `sync.Consul.httpx_transport`."""
 
-    def __init__(self, caller: Caller, **options: Any) -> None:
-        self._caller = caller
+    def __init__(self, directory: Directory, **options: Any) -> None:
+        self._directory = directory
         self._pools = _Pools(partial(httpx.HTTPTransport, **options))
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -45,7 +46,7 @@ class ServiceTransport(httpx.BaseTransport):
         pool = self._pools.of(request.url)
         if not is_service(request.url.host):
             return pool.handle_request(request)
-        attempts = finish(_attempts(self._caller, request))
+        attempts = finish(_attempts(self._directory, request))
         while True:
             try:
                 return pool.handle_request(_addressed(request, attempts.destination))
@@ -62,8 +63,8 @@ class ServiceTransport(httpx.BaseTransport):
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
     """For `httpx.AsyncClient`. Made by `Consul.httpx_transport`."""
 
-    def __init__(self, caller: Caller, **options: Any) -> None:
-        self._caller = caller
+    def __init__(self, directory: Directory, **options: Any) -> None:
+        self._directory = directory
         self._pools = _Pools(partial(httpx.AsyncHTTPTransport, **options))
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -71,7 +72,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         pool = self._pools.of(request.url)
         if not is_service(request.url.host):
             return await pool.handle_async_request(request)
-        attempts = await _attempts(self._caller, request)
+        attempts = await _attempts(self._directory, request)
         while True:
             try:
                 return await pool.handle_async_request(_addressed(request, attempts.destination))
@@ -85,10 +86,10 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
             await pool.aclose()
 
 
-async def _attempts(caller: Caller, request: httpx.Request) -> Attempts:
+async def _attempts(directory: Directory, request: httpx.Request) -> Attempts:
     host = request.url.host
     try:
-        found = await destinations(caller, host, timeout_s=request.extensions.get("timeout", {}).get("connect"))
+        found = await directory.destinations(host, timeout_s=request.extensions.get("timeout", {}).get("connect"))
         return Attempts(found, request.method, is_replayable=isinstance(request.stream, httpx.ByteStream))
     except ConsulError as error:
         raise httpx.ConnectError(f"{host}: {error}", request=request) from error

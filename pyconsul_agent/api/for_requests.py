@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from traceback import walk_tb
 from typing import Any
 from urllib.parse import urlsplit
 
-from pyconsul_agent.api.caller import Caller, finish
-from pyconsul_agent.api.discovery import Attempts, Destination, destinations, is_service
+from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.directory import Directory
+from pyconsul_agent.api.discovery import Attempts, Destination, is_service
 from pyconsul_agent.api.extras import extra
 from pyconsul_agent.errors import ConsulError
 
 with extra("requests", "requests"):
     import requests
     from requests.adapters import HTTPAdapter
-    from urllib3.exceptions import ConnectTimeoutError, LocationValueError, NewConnectionError
+    from urllib3 import Retry
+    from urllib3 import exceptions as failures
 
-FAILURES = (requests.ConnectionError, requests.exceptions.InvalidURL, LocationValueError)
+FAILURES = (requests.ConnectionError, requests.ReadTimeout, requests.exceptions.InvalidURL, failures.LocationValueError)
 """The last two stand for an instance whose address is no host name."""
 
 
@@ -26,16 +29,17 @@ class _Addressed(requests.PreparedRequest):
         vars(self).update(vars(request.copy()))
         self.destination = destination
         self.headers.setdefault("Host", urlsplit(request.url or "").netloc.rpartition("@")[2])
+        self.headers.pop("Proxy-Authorization", None)  # after a redirect requests adds it for the proxy it expects
 
 
 class ServiceAdapter(HTTPAdapter):
     """For `session.mount("http://", ...)`. Made by `sync.Consul.requests_adapter`."""
 
-    __attrs__ = [*HTTPAdapter.__attrs__, "_caller"]  # noqa: RUF012  # what a pickled or copied session keeps
+    __attrs__ = [*HTTPAdapter.__attrs__, "_directory"]  # noqa: RUF012  # what a pickled or copied session keeps
 
-    def __init__(self, caller: Caller, **options: Any) -> None:
+    def __init__(self, directory: Directory, **options: Any) -> None:
         super().__init__(**options)
-        self._caller = caller
+        self._directory = directory
 
     def send(
         self, request: requests.PreparedRequest, stream: bool = False, timeout: Any = None, verify: Any = True,
@@ -45,21 +49,33 @@ class ServiceAdapter(HTTPAdapter):
         host = urlsplit(request.url or "").hostname or ""
         if not is_service(host):
             return super().send(request, stream, timeout, verify, cert, proxies)
-        attempts = self._attempts(host, request, timeout)
+        attempts, retries = self._attempts(host, request, timeout), _Retries(self.max_retries, request)
+        sender = self._sending_once()
         while True:
+            addressed = _Addressed(request, attempts.destination)
             try:
-                response = super().send(_Addressed(request, attempts.destination), stream, timeout, verify, cert, {})
+                response = HTTPAdapter.send(sender, addressed, stream, timeout, verify, cert, {})
             except FAILURES as error:
-                if not attempts.advance(was_connected=_was_connected(error)):
+                if not retries.after_failure(error, attempts):
                     raise
             else:
-                response.request = request
-                return response
+                response.request, response.connection = request, self
+                if not retries.after_answer(response, attempts):
+                    return response
+
+    def _sending_once(self) -> HTTPAdapter:
+        """This adapter with the same pools, but urllib3 repeats only attempts to connect. `_Retries` does the rest."""
+        sender = object.__new__(type(self))
+        vars(sender).update(vars(self))
+        sender.max_retries = self.max_retries.new(
+            read=False, other=0, status_forcelist=None, respect_retry_after_header=False
+        )
+        return sender
 
     def _attempts(self, host: str, request: requests.PreparedRequest, timeout: Any) -> Attempts:
         connect = timeout[0] if isinstance(timeout, tuple) else getattr(timeout, "connect_timeout", timeout)
         try:
-            lookup = destinations(self._caller, host, timeout_s=connect if isinstance(connect, int | float) else None)
+            lookup = self._directory.destinations(host, timeout_s=connect if isinstance(connect, int | float) else None)
             is_replayable = isinstance(request.body, bytes | str | None)
             return Attempts(finish(lookup), request.method or "", is_replayable=is_replayable)
         except ConsulError as error:
@@ -80,8 +96,54 @@ class ServiceAdapter(HTTPAdapter):
         return place, options
 
 
-def _was_connected(error: Exception) -> bool:
-    if not isinstance(error, requests.ConnectionError):
+class _Retries:
+    """The adapter's `max_retries` for one request, applied across the instances and within the limit of sends."""
+
+    def __init__(self, wanted: Retry, request: requests.PreparedRequest) -> None:
+        self._left, self._method, self._url = wanted, request.method or "", request.path_url
+
+    def after_failure(self, error: Exception, attempts: Attempts) -> bool:
+        """Whether to send it again."""
+        reason = error.args[0] if error.args else error
+        reason = reason.reason if isinstance(reason, failures.MaxRetryError) else reason
+        if not isinstance(error, requests.ConnectionError | requests.ReadTimeout) or _is_unconnected(reason):
+            return attempts.advance(was_connected=False)
+        methods = self._left.allowed_methods
+        is_wanted = (not methods or self._method in methods) and self._count(error=reason)
+        if isinstance(error, requests.ReadTimeout) and not is_wanted:
+            return False
+        goes_on = attempts.advance(was_connected=True, is_wanted=is_wanted)
+        if goes_on and is_wanted:
+            self._left.sleep()
+        return goes_on
+
+    def after_answer(self, response: requests.Response, attempts: Attempts) -> bool:
+        """Whether to send it again for its status. Raises RetryError as requests does."""
+        if not self._left.is_retry(self._method, response.status_code, bool(response.headers.get("Retry-After"))):
+            return False
+        if self._count(response=response.raw) and attempts.advance(was_connected=True, is_wanted=True):
+            response.close()
+            self._left.sleep(response.raw)
+            return True
+        if self._left.raise_on_status:
+            response.close()
+            text = f"{response.url}: too many {response.status_code} error responses"
+            raise requests.exceptions.RetryError(text, request=response.request)
         return False
-    reason = getattr(error.args[0], "reason", None) if error.args else None
-    return not isinstance(reason, NewConnectionError | ConnectTimeoutError)
+
+    def _count(self, **cause: Any) -> bool:
+        """Whether one more retry is allowed."""
+        try:
+            self._left = self._left.increment(self._method, self._url, **cause)
+        except (failures.HTTPError, OSError):  # MaxRetryError, or the cause itself
+            return False
+        return True
+
+
+def _is_unconnected(reason: Any) -> bool:
+    """Whether it failed before the request. urllib3 reports a failed TLS handshake as it does a failed read."""
+    if isinstance(reason, failures.NewConnectionError | failures.ConnectTimeoutError):
+        return True
+    causes = [reason.__context__] if isinstance(reason, failures.ReadTimeoutError) else getattr(reason, "args", ())
+    traces = (cause.__traceback__ for cause in causes if isinstance(cause, BaseException))
+    return any(frame.f_code.co_name == "do_handshake" for trace in traces for frame, _ in walk_tb(trace))

@@ -14,8 +14,11 @@ from pyconsul_agent.hostport import endpoint
 ANSWER_S = 5.0
 
 
-async def targets(server: tuple[str, int], name: str) -> list[tuple[str, int]]:
-    """Host and port of each SRV record, the host as an address where the answer has one. Raises ConsulError."""
+async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, int], int]]:
+    """Host and port of each SRV record, and its weight. The host is an address where the answer has one.
+
+    Raises ConsulError.
+    """
     try:
         async with timeout(ANSWER_S):
             answer = DNSRecord.parse(await _exchange(server, DNSRecord.question(name, "SRV").pack()))
@@ -25,7 +28,7 @@ async def targets(server: tuple[str, int], name: str) -> list[tuple[str, int]]:
         raise ConsulError(f"DNS at {endpoint(*server)} answers {RCODE.get(answer.header.rcode)}")
     hosts = {row.rname: row.rdata for row in answer.ar if row.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME)}
     records = [row.rdata for row in answer.rr if row.rtype == QTYPE.SRV]
-    return [(str(hosts.get(record.target, record.target)).rstrip("."), record.port) for record in records]
+    return [((str(hosts.get(each.target, each.target)).rstrip("."), each.port), each.weight) for each in records]
 
 
 async def _exchange(server: tuple[str, int], question: bytes) -> bytes:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import socket
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
@@ -32,6 +33,8 @@ class Reply:
     status: int
     index: int
     body: bytes
+    is_filtered: bool | None = field(default=False, compare=False, repr=False)
+    """Whether ACLs have hidden rows. None if they may have: Consul tells only from 1.11 on, and only with a token."""
 
     def json(self) -> Any:
         """The body decoded. Raises APIError when it is no JSON."""
@@ -59,6 +62,13 @@ class BlockingTransport(Protocol):
 def index_of(header: str | None) -> int:
     """The number in an X-Consul-Index, 0 without one."""
     return int(header) if header and header.isdecimal() else 0
+
+
+def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> Reply:
+    """An answer, of which `header` gives the headers by name."""
+    is_filtered = header("X-Consul-Results-Filtered-By-ACLs") == "true"
+    may_be_filtered = header("X-Consul-Default-ACL-Policy") == "deny"
+    return Reply(status, index_of(header("X-Consul-Index")), body, is_filtered or (None if may_be_filtered else False))
 
 
 def sendable(target: str, body: bytes) -> str:

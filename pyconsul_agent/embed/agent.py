@@ -13,6 +13,7 @@ from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import no_answer
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.kv import KV
+from pyconsul_agent.api.news import NEWS
 from pyconsul_agent.api.services import LASTING, Service, register
 from pyconsul_agent.api.transport import Reply, sendable
 from pyconsul_agent.embed.described import Described
@@ -114,6 +115,7 @@ class Agent(Described):
         have one clock.
         """
         await self._there(self._member.advance(seconds_of(time)))
+        NEWS.note_change()
 
     @property
     def is_leader(self) -> bool:
@@ -123,6 +125,7 @@ class Agent(Described):
     async def _begin(self) -> None:
         await self._member.launch()
         await self._member.ready(self.token)
+        NEWS.note_change()
 
     def _close(self) -> None:
         """End the thread, and before it what is left of the agent."""
@@ -208,4 +211,4 @@ class Agent(Described):
                 raise no_answer(self.name, method, target, error) from None
             return Reply(answer.status, answer.index, answer.body)
 
-        return await self._there(ask())
+        return NEWS.note(method, target, body, await self._there(ask()))

@@ -14,6 +14,7 @@ import pytest
 import requests
 from pydantic import BaseModel
 from pydantic_settings import BaseSettings
+from urllib3 import Retry
 
 from pyconsul_agent import ConfigError, Consul, NoAnswer, sync
 from pyconsul_agent.api import discovery
@@ -29,7 +30,8 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.seen.append((self.command, self.headers["Host"], self.path, body))
         if self.server.answers:
-            self.send_response(302 if self.path == "/old" else 200)
+            self.server.credentials.append(self.headers["Proxy-Authorization"])
+            self.send_response({"/old": 302, "/busy": 503}.get(self.path, 200))
             self.send_header("Location", "/new")
             self.send_header("Content-Length", "0")
             self.end_headers()
@@ -50,16 +52,19 @@ def client(consul):
 def instance(client, monkeypatch):
     """Adds an instance of `web` and returns the requests that it sees. Instances are tried in the order of adding."""
     ports = []
-    monkeypatch.setattr(discovery.random, "shuffle", lambda found: found.sort(key=lambda each: ports.index(each[1])))
+    monkeypatch.setattr(
+        discovery.Destinations, "_drawn", lambda found: sorted(found._all, key=lambda each: ports.index(each[1]))
+    )
     with ExitStack() as stack:
 
         def add(kind="answers", *, address="127.0.0.1", tls=None, tags=()):
             server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler, bind_and_activate=False))
-            server.seen, server.answers = [], kind == "answers"
+            server.seen, server.answers, server.credentials = [], kind == "answers", add.credentials
             server.socket.bind(("127.0.0.1", 0))
             ports.append(server.socket.getsockname()[1])
             if kind != "refuses":
                 server.server_activate()
+            if kind not in ("refuses", "stalls"):
                 if tls:
                     server.socket = tls.wrap_socket(server.socket, server_side=True)
                 threading.Thread(target=server.serve_forever, args=(0.005,), daemon=True).start()
@@ -68,6 +73,7 @@ def instance(client, monkeypatch):
             next(found for found in client.watch_instances("web", timeout=30) if len(found) == len(ports))
             return server.seen
 
+        add.credentials = []
         yield add
 
 
@@ -184,6 +190,49 @@ def test_requests_reaches_instances_without_the_proxy_of_the_environment(client,
         assert http.get(URL).status_code == 200
 
 
+def test_the_password_of_a_proxy_reaches_no_instance_after_a_redirect(client, instance, monkeypatch):
+    instance()
+    monkeypatch.setenv("http_proxy", "http://user:password@127.0.0.1:1")
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    with session_of(client) as http:
+        assert http.get(f"{URL}/old").status_code == 200
+    assert instance.credentials == [None, None]
+
+
+def session_of(client, **options):
+    session = requests.Session()
+    for scheme in ("http://", "https://"):
+        session.mount(scheme, client.requests_adapter(**options))
+    return session
+
+
+@pytest.mark.parametrize(("method", "count", "sends"), [("GET", 6, [1, 1, 1]), ("GET", 1, [3]), ("POST", 2, [1])])
+@pytest.mark.parametrize("retries", [2, 10])
+def test_the_limit_of_sends_holds_whatever_max_retries_is(client, instance, retries, method, count, sends):
+    seen = [instance("hangs up") for _ in range(count)]
+    with session_of(client, max_retries=retries) as http, pytest.raises(BROKEN):
+        http.request(method, URL)
+    assert [len(each) for each in seen if each] == sends
+
+
+def test_a_status_that_the_application_retries_goes_to_the_next_instance_within_the_limit(client, instance):
+    seen = [instance() for _ in range(4)]
+    retries = Retry(10, status_forcelist=[503])
+    with session_of(client, max_retries=retries) as http, pytest.raises(requests.exceptions.RetryError):
+        http.get(f"{URL}/busy")
+    with session_of(client, max_retries=retries.new(total=1, raise_on_status=False)) as http:
+        assert http.get(f"{URL}/busy").status_code == 503
+    assert [len(each) for each in seen] == [2, 2, 1, 0]
+
+
+def test_requests_tries_no_other_instance_after_a_read_timeout(client, instance):
+    _, other = instance("stalls"), instance()
+    with session_of(client) as http, pytest.raises(requests.ReadTimeout):
+        http.get(URL, timeout=(30, 0.05))
+    assert other == []
+
+
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory):
     folder = tmp_path_factory.mktemp("tls")
@@ -203,14 +252,25 @@ def test_a_certificate_is_checked_for_the_name_of_the_service(send, instance, ce
         send("GET", "https://v2.web.service.consul", ca=ca)
 
 
+def test_requests_goes_on_after_a_handshake_that_hangs(client, instance, certificates):
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificates / "dc1-server-consul-0.pem", certificates / "dc1-server-consul-0-key.pem")
+    _, good = instance("stalls"), instance(tls=tls)
+    with session_of(client) as http:
+        http.post("https://web.service.consul", verify=str(certificates / "consul-agent-ca.pem"), timeout=(2, 30))
+    assert len(good) == 1
+
+
 class Database(BaseModel):
     host: str
     port: int | None = 5432
 
 
-def settings_of(client):
-    class Settings(BaseSettings, env_prefix="SHOP_", env_parse_none_str="null"):
+def settings_of(client, **config):
+    class Settings(BaseSettings, env_prefix="SHOP_", env_parse_none_str="null", **config):
         color: str = "none"
+        debug: bool = False
+        databases: dict[str, Database] | None = None
         zones: tuple[str, ...] = ()
         database: Database | None = None
 
@@ -227,9 +287,19 @@ def test_settings_are_typed_and_nested_and_yield_to_earlier_sources(client, monk
     for key, value in {**keys, "shop/database/port": "null", "shopping/color": b"\xff"}.items():
         client.kv.put(key, value)
     wanted = {"color": "blue", "zones": ("a",), "database": {"host": "db", "port": None}}
-    assert settings_of(client).model_dump() == wanted
+    assert settings_of(client).model_dump(exclude_unset=True) == wanted
     monkeypatch.setenv("SHOP_COLOR", "red")
     assert settings_of(client).color == "red"
+
+
+def test_settings_nest_to_any_depth_beside_empty_folders_and_a_line_loses_its_end(client):
+    keys = {"debug": "true\n", "color": "a\nb\n", "databases": "", "databases/a": "", "databases/a/host": "db\r\n"}
+    for key, value in keys.items():
+        client.kv.put(f"shop/{key}", value)
+    wanted = {"debug": True, "color": "a\nb\n", "databases": {"a": {"host": "db"}}}
+    knows_depth = "env_nested_max_split" in BaseSettings.model_config
+    found = settings_of(client, **({"env_nested_max_split": 1} if knows_depth else {}))
+    assert found.model_dump(exclude_unset=True) == wanted
 
 
 def test_settings_that_cannot_be_read_are_refused_by_name(client, consul):

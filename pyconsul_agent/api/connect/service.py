@@ -16,15 +16,16 @@ from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.credentials import Credentials, identity_of
 from pyconsul_agent.api.connect.listeners import Listeners
 from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
-from pyconsul_agent.api.resolver import ServiceResolver
+from pyconsul_agent.api.directory import Directory
+from pyconsul_agent.api.resolver import ServiceConnector, ServiceResolver
 from pyconsul_agent.wire.spiffe import Identity
 
 
 class ServiceTLS:
     """`async with consul.tls("web") as tls`. After the block its contexts refuse every handshake."""
 
-    def __init__(self, caller: Caller, service: str) -> None:
-        self._caller = caller
+    def __init__(self, caller: Caller, service: str, directory: Directory | None = None) -> None:
+        self._caller, self._directory = caller, directory
         self._credentials = Credentials(caller, service)
         self._listeners = Listeners()
         self._folder: tempfile.TemporaryDirectory[str] | None = None
@@ -63,8 +64,8 @@ class ServiceTLS:
 
     def connector(self) -> aiohttp.TCPConnector:
         """For `aiohttp.ClientSession(connector=...)`: `https://db.service.consul/` goes to a passing instance."""
-        resolver = ServiceResolver(self._caller, connect=True)
-        return _MutualConnector(ssl=self.client_context(), resolver=resolver, use_dns_cache=False, force_close=True)
+        resolver = ServiceResolver(self._caller, connect=True, directory=self._directory)
+        return _MutualConnector(resolver, ssl=self.client_context())
 
     @staticmethod
     def peer(connection: asyncio.BaseTransport | ssl.SSLSocket | None) -> Identity:
@@ -94,7 +95,7 @@ class ServiceTLS:
         return f"{self._folder.name}/{next(self._numbers)}"
 
 
-class _MutualConnector(aiohttp.TCPConnector):
+class _MutualConnector(ServiceConnector):
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
         if not req.is_ssl():
             raise aiohttp.InvalidURL(req.url, "mutual TLS needs https://")

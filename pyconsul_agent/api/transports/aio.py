@@ -16,7 +16,8 @@ from yarl import URL
 
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, index_of, is_quiet, sendable
+from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, is_quiet, reply_of, sendable
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
 from pyconsul_agent.env.timeouts import sleep
@@ -98,7 +99,7 @@ class AiohttpTransport:
                 try:
                     reply = await self._attempt(delivery, body)
                     if (again_s := delivery.pause_after(reply)) is None:
-                        return reply
+                        return NEWS.note(delivery.method, target, body, reply)
                 except (aiohttp.ClientError, TimeoutError) as error:
                     self._check_open()
                     again_s = delivery.pause_after_failure(error)
@@ -129,7 +130,7 @@ class AiohttpTransport:
                 delivery.method, URL(self._base + delivery.target, encoded=True), data=body, allow_redirects=False,
                 server_hostname=self._connection.server_name, timeout=limits,
             ) as answer:  # fmt: skip
-                return Reply(answer.status, index_of(answer.headers.get("X-Consul-Index")), await answer.read())
+                return reply_of(answer.status, answer.headers.get, await answer.read())
         finally:
             with suppress(ValueError):  # the collector closes an abandoned coroutine in another context
                 _DELIVERY.reset(outer)

@@ -21,7 +21,8 @@ from urllib.parse import urlsplit
 
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, index_of, is_quiet, sendable
+from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, is_quiet, reply_of, sendable
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import IDLE_MAX, Lane, Limits, shared_lanes
 from pyconsul_agent.env import boot_clock
@@ -187,9 +188,9 @@ class HTTPTransport:
             while True:
                 try:
                     with self.exchange(method, delivery.target, body or None, delivery) as answer:
-                        reply = Reply(answer.status, index_of(answer.getheader("X-Consul-Index")), answer.read())
+                        reply = reply_of(answer.status, answer.getheader, answer.read())
                     if (again_s := delivery.pause_after(reply)) is None:
-                        return reply
+                        return NEWS.note(method, target, body, reply)
                 except FAILURES as error:
                     self._check_open()
                     again_s = delivery.pause_after_failure(error)

@@ -1,0 +1,187 @@
+"""Where the name of a service leads: the one core of the connector, the transport and the adapter."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Coroutine, Hashable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Protocol, TypeVar
+from weakref import WeakValueDictionary
+
+from pyconsul_agent.api.caller import Background, BlockingCaller, Caller
+from pyconsul_agent.api.calls import Call, Query, reading
+from pyconsul_agent.api.connection import Connection
+from pyconsul_agent.api.discovery import NONE_PASSING, Destinations, ServiceName, service_name
+from pyconsul_agent.api.errors import PermissionDenied
+from pyconsul_agent.api.health import instances_of, read_instances
+from pyconsul_agent.api.rows import many
+from pyconsul_agent.api.tables import Table
+from pyconsul_agent.errors import ConsulError
+
+T = TypeVar("T")
+Work = Callable[[Caller], Coroutine[Any, Any, None]]
+
+FAILOVERS_MAX = 8
+TABLES_MAX = 256
+"""Of one client. Beyond it the oldest is dropped."""
+STOP_S = 5.0
+NEEDED = "it needs service:read and node:read"
+
+_SHARED: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
+"""Clients with the same agent, credentials and owner have the same tables. Any one of them runs a table's watch."""
+
+
+class NonePassing(ConsulError):
+    """Consul shows no passing instance of the service."""
+
+
+class Stoppable(Protocol):
+    """A watch that runs in the background."""
+
+    def stop(self) -> None:
+        """Tell it to end."""
+
+
+class Directory:
+    """The tables that a client uses. This class runs no watch, so that it asks Consul for every request."""
+
+    def __init__(self, caller: Caller, connection: Connection | None = None) -> None:
+        self._caller, self._connection = caller, connection
+        self._tables: dict[Hashable, Table[Any]] = {}
+        self._watches: dict[Table[Any], tuple[object, Stoppable]] = {}
+        self._owned_by: Hashable = None
+
+    async def destinations(self, host: str, *, via: str = "service", timeout_s: float | None = None) -> Destinations:
+        """The passing instances behind a service's host name, at least one. Raises ConsulError."""
+        name = service_name(host)
+        assert name is not None, "is_service"
+        end = math.inf if timeout_s is None else self._caller.now() + timeout_s
+        node = await self._value(self._table("node", _read_node), end) if name.place == "local" else ""
+        table = self._instances(name, via, node)
+        found = await self._value(table, end)
+        if not found and name.place == "nearest":
+            found = await self._elsewhere(name, via, end) or found
+        if found:
+            return found
+        if table.is_filtered:
+            raise PermissionDenied(f"the token may not read its instances: {NEEDED}", HTTPStatus.FORBIDDEN)
+        doubt = "" if table.is_filtered is False else f", or the token may not read it: {NEEDED}"
+        raise NonePassing(NONE_PASSING + doubt)
+
+    async def _elsewhere(self, name: ServiceName, via: str, end: float) -> Destinations | None:
+        """Those of the first datacenter that has some. Raises ConsulError if none has and one did not answer."""
+        failure = None
+        for datacenter in (await self._value(self._table("datacenters", _read_datacenters), end))[: 1 + FAILOVERS_MAX]:
+            try:
+                if found := await self._value(
+                    self._instances(replace(name, datacenter=datacenter, place=""), via), end
+                ):
+                    return found
+            except ConsulError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+        return None
+
+    def _instances(self, name: ServiceName, via: str, node: str = "") -> Table[Destinations]:
+        return self._table((name, via, node), partial(_read_destinations, name, via, node), name.service)
+
+    def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
+        if (owner := self._owner()) != self._owned_by:  # those of before a fork have no watch here
+            self._tables, self._watches, self._owned_by = {}, {}, owner
+        if (table := self._tables.get(key)) is not None:
+            return table
+        table = Table(read(), service)
+        if (at := self._connection) is not None:
+            table = _SHARED.setdefault((at.url, at.token, at.authorization, owner, key), table)
+        for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
+            self._stop(self._tables.pop(oldest, table))
+        return self._tables.setdefault(key, table)
+
+    async def _value(self, table: Table[T], end: float) -> T:
+        value = await table.value(self._caller, end)
+        if table.wants_watch():
+            self._watch(table)
+        return value
+
+    def _owner(self) -> Hashable:
+        """What its watches run in."""
+        return None
+
+    def _start(self, work: Work) -> Stoppable | None:
+        """Run a watch in the background, if this kind of directory does."""
+        return None
+
+    def _watch(self, table: Table[Any]) -> None:
+        async def follow(caller: Caller) -> None:
+            try:
+                with suppress(ConsulError):  # the client has been closed
+                    await table.follow(caller)
+            finally:
+                table.release(claim)
+
+        claim, watch = object(), None
+        if not table.claim(claim):
+            return
+        try:
+            if (watch := self._start(follow)) is not None:
+                self._watches[table] = claim, watch
+        finally:
+            if watch is None:
+                table.release(claim)
+
+    def _stop(self, table: Table[Any]) -> Stoppable | None:
+        """End the watch of a table, if this directory runs it."""
+        claim, watch = self._watches.pop(table, (None, None))
+        if watch is not None:
+            table.release(claim)
+            watch.stop()
+        return watch
+
+    def _stop_all(self) -> list[Any]:
+        self._tables = {}
+        is_own = self._owned_by == self._owner()
+        return [watch for table in list(self._watches) if is_own and (watch := self._stop(table))]
+
+
+class BlockingDirectory(Directory):
+    """Runs each watch in a thread."""
+
+    _caller: BlockingCaller
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._caller, self._connection)
+
+    def _owner(self) -> Hashable:
+        return os.getpid()
+
+    def _start(self, work: Work) -> Stoppable:
+        return Background("watch of a service", self._caller, work)
+
+    def close(self) -> None:
+        """End the watches. The transport has been closed, which wakes them."""
+        for watch in self._stop_all():
+            watch.stop(STOP_S)
+
+
+def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinations]:
+    is_nearest = name.place == "nearest"
+
+    def read(rows: Any) -> Destinations:
+        found = (instance for instance in instances_of(rows) if not node or instance.node == node)
+        return Destinations((((each.address, each.port), each.weight) for each in found), is_ordered=is_nearest)
+
+    query: Query = {"passing": True, "tag": name.tags, "dc": name.datacenter, "near": "_agent" if is_nearest else ""}
+    return reading(read_instances(name.service, query, {}, via).path, read, {}, query)
+
+
+def _read_node() -> Call[str]:
+    return reading("/v1/agent/self", lambda own: str(own["Config"]["NodeName"]), {})
+
+
+def _read_datacenters() -> Call[list[str]]:
+    return reading("/v1/catalog/datacenters", many(str), {})

@@ -1,0 +1,187 @@
+"""A table: the result of one read, kept current by a watch on stale reads and still served while Consul is away."""
+
+from __future__ import annotations
+
+import math
+import random
+from typing import Any, Generic, TypeVar
+
+from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.discovery import Destinations
+from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTimeout, is_passing
+from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.transport import CONNECT_S, JITTER, Reply
+from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, wait_text
+from pyconsul_agent.backoff import backoff_s
+
+T = TypeVar("T")
+
+OUTAGE_S = 3600.0
+"""How long after Consul's last answer a table is served."""
+UNUSED_S = 600.0
+"""The watch of a table ends when no request has needed it for so long."""
+ANSWER_S = WAIT_S * JITTER + CONNECT_S
+"""The time-out of a blocking query."""
+PAUSE_S_MAX = 5.0
+BRIEF_S = 1.0
+"""How long a request waits for the leader, and for any server if there is a result to fall back on."""
+EMPTY_READS_MAX = 5
+"""How many requests in a second ask again when the table is empty."""
+LOOK_S = 0.01
+"""How often a request looks whether another has finished the read that both need."""
+
+
+class Table(Generic[T]):
+    """Shared by tasks or threads without a lock: at worst two of them make the same read."""
+
+    def __init__(self, call: Call[T], service: str = "") -> None:
+        self._call, self._service = call, service
+        self._value: T | None = None
+        self.is_filtered: bool | None = False
+        """See Reply."""
+        self._watcher: dict[str, object] = {}
+        """The claim of whoever runs `follow`. A dict, whose `setdefault` lets only one of two threads have it."""
+        self._is_followed = False
+        """Whether the watch would tell of a change."""
+        self._failure: RequestFailed | None = None
+        """Of the last read, if it failed."""
+        self._index = self._stores = self._refreshes = self._news = self._empty_reads = self._empty_second = 0
+        self._confirmed = self._used = self._reading_until = -math.inf
+        self._is_warned = False
+
+    # --- requests --------------------------------------------------------------------------------------------------
+
+    async def value(self, caller: Caller, end: float) -> T:
+        """The result, for which Consul is rarely asked, and until `end` at most. Raises ConsulError."""
+        now, news = caller.now(), NEWS.latest
+        self._used = now
+        if self._is_in_doubt(now, news):
+            refreshes = self._refreshes
+            while (now := caller.now()) < min(self._reading_until, end):
+                await caller.pause(LOOK_S)
+            is_settled = self._refreshes != refreshes and (self._news >= news or self._failure is not None)
+            if now < end and not is_settled:
+                await self._refresh(caller, end)
+        if self._value is None or now - self._confirmed >= OUTAGE_S or (self._failure is not None and not self._value):
+            raise self._error()
+        return self._value
+
+    def _is_in_doubt(self, now: float, news: int) -> bool:
+        if self._value is None or not self._watcher or now - self._confirmed >= OUTAGE_S:
+            return True
+        if self._news != news:
+            if NEWS.outdates(self._news, self._service, str(self._call.query.get("dc") or ""), self._index):
+                return True
+            self._news = news
+        if self._failure is None and (not self._is_followed or now - self._confirmed > ANSWER_S):
+            return True  # the latter in a process that stood still
+        if self._value:
+            return False  # in an outage it is the watch that finds out when Consul is back
+        if self._empty_second != int(now):
+            self._empty_second, self._empty_reads = int(now), 0
+        self._empty_reads += 1
+        return self._empty_reads <= EMPTY_READS_MAX
+
+    async def _refresh(self, caller: Caller, end: float) -> None:
+        """Ask the leader, who has every write that was acknowledged; failing that, any server."""
+        now, news = caller.now(), NEWS.latest
+        if self._value is not None and now - self._confirmed < OUTAGE_S:
+            end = min(end, now + 2 * BRIEF_S)
+        self._reading_until = min(end, now + CONNECT_S)
+        try:
+            try:
+                await self._read(caller, min(BRIEF_S, (end - now) / 2))
+            except RequestFailed as error:
+                if not is_passing(error):
+                    raise
+                await self._read(caller, None if end == math.inf else max(end - caller.now(), 0), stale=True)
+        except RequestFailed as error:
+            self._fail(error)
+        finally:
+            self._reading_until = -math.inf
+        self._news, self._refreshes = news, self._refreshes + 1
+
+    def _error(self) -> RequestFailed:
+        """A copy: an exception that is raised again and again keeps every traceback."""
+        failure = self._failure or RequestTimeout(f"Consul has not answered {self._call.path} in time")
+        error: RequestFailed = type(failure)(*failure.args)
+        vars(error).update(vars(failure))
+        error.__cause__ = failure.__cause__
+        return error
+
+    # --- the watch -------------------------------------------------------------------------------------------------
+
+    def wants_watch(self) -> bool:
+        """Whether it has a result that nobody keeps current."""
+        return not self._watcher and self._value is not None
+
+    def claim(self, claim: object) -> bool:
+        """Become the one who runs `follow`. False if another is."""
+        if self._watcher.setdefault("claim", claim) is not claim:
+            return False
+        self._is_followed = self._failure is None
+        return True
+
+    def release(self, claim: object) -> None:
+        """Leave the watch to the next who needs the table. Idempotent."""
+        if self._watcher.get("claim") is claim:
+            self._watcher.clear()
+
+    async def follow(self, caller: Caller) -> None:
+        """Keep it current until it is unused, or Consul refuses the token. Raises ConsulError of a closed client."""
+        failures, index = 0, self._index if self._is_followed else 0
+        while (began := caller.now()) - self._used < UNUSED_S:
+            try:
+                found = await self._read(caller, ANSWER_S if index else CONNECT_S, index=index, stale=True)
+            except RequestFailed as error:
+                self._is_followed = False
+                self._fail(error)
+                if self._value is None:
+                    return
+                await caller.pause(backoff_s(failures, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
+                failures, index = failures + 1, 0  # Consul may come back with a lower index
+                continue
+            self._is_followed, failures, waited_s = True, 0, caller.now() - began
+            if not found:  # a read without blocking queries
+                await caller.pause(WAIT_S)
+            elif found == index and waited_s < POLL_S:  # Consul did not wait
+                await caller.pause(POLL_S)
+            # A restored snapshot ends the wait early with the old answer, and the new one may have a lower index.
+            index = 0 if found == index and waited_s < WAIT_S - POLL_S else self._index
+
+    async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
+        """Read and store it. Returns the answer's index. Raises ConsulError."""
+        stores, began = self._stores, caller.now()
+        target = self._call.target(stale=stale, index=index or "", wait=wait_text(WAIT_S) if index else "")
+        reply = await caller.send("GET", target, b"", limit_s)
+        value = self._call.result(reply)
+        if self._stores != stores and reply.index <= max(self._index, index):
+            self._confirm(caller.now())  # another read has brought the same, or something newer
+        elif stale and reply.index < self._index:  # a server that lags, or a new beginning: the leader knows
+            return await self._read(caller, min(CONNECT_S, max(began + (limit_s or math.inf) - caller.now(), BRIEF_S)))
+        else:
+            self._store(value, reply, caller.now())
+        return reply.index
+
+    def _store(self, value: Any, reply: Reply, now: float) -> None:
+        if isinstance(self._value, Destinations):
+            value.inherit(self._value)
+        self._confirm(now)
+        self._value, self._index, self.is_filtered = value, reply.index, reply.is_filtered
+        self._stores += 1
+
+    def _confirm(self, now: float) -> None:
+        if self._is_warned:
+            LOG.info("Consul answers %s again", self._call.path)
+        self._confirmed, self._failure, self._is_warned = now, None, False
+
+    def _fail(self, error: RequestFailed) -> None:
+        self._failure = error
+        if isinstance(error, PermissionDenied):  # no outage: the token has been deleted
+            self._value, self._index = None, 0
+        elif self._value and not self._is_warned:
+            self._is_warned = True
+            LOG.warning(
+                "the last known answer of %s serves for up to %d minutes: %s", self._call.path, OUTAGE_S // 60, error
+            )

@@ -1,0 +1,330 @@
+"""The table of instances: what it asks Consul, how it follows changes, and what it serves in an outage."""
+
+import asyncio
+import random
+import socket
+import threading
+from collections import Counter
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import aiohttp
+import httpx
+import pytest
+import requests
+from aiohttp import web
+
+from pyconsul_agent import Agent, Cluster, Consul, ConsulError, PermissionDenied, Reply, TokenNotFound, sync
+from pyconsul_agent.api import directory, discovery, tables
+from pyconsul_agent.api.discovery import Attempts, Destinations
+from pyconsul_agent.api.news import NEWS, News
+from pyconsul_agent.env import boot_clock
+
+HOST = "web.service.consul"
+URL = f"http://{HOST}/"
+PATIENCE_S = 30.0
+UNREACHED = (aiohttp.ClientConnectorError, httpx.ConnectError, requests.ConnectionError)
+ACL = {
+    "enabled": True,
+    "default_policy": "deny",
+    "tokens": {"initial_management": "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"},
+}
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """A slow machine is no outage."""
+    monkeypatch.setattr(tables, "BRIEF_S", PATIENCE_S)
+
+
+@pytest.fixture
+async def port():
+    async def answer(request):
+        return web.Response()
+
+    runner = web.ServerRunner(web.Server(answer))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0, backlog=256).start()
+    yield runner.addresses[0][1]
+    await runner.cleanup()
+
+
+@asynccontextmanager
+async def library(name, url, **options):
+    """A function that calls the service and returns the status."""
+
+    async def by_aiohttp():
+        async with http.get(URL) as answer:
+            return answer.status
+
+    async def by_httpx():
+        return (await http.get(URL)).status_code
+
+    async def in_thread():
+        return (await asyncio.to_thread(http.get, URL, timeout=PATIENCE_S)).status_code
+
+    async with AsyncExitStack() as stack:
+        if name in ("aiohttp", "async httpx"):
+            consul = await stack.enter_async_context(Consul(url, **options))
+        else:
+            consul = stack.enter_context(sync.Consul(url, **options))
+        if name == "aiohttp":
+            http = await stack.enter_async_context(aiohttp.ClientSession(connector=consul.connector()))
+        elif name == "async httpx":
+            transport = consul.httpx_transport(verify=False)
+            http = await stack.enter_async_context(httpx.AsyncClient(transport=transport, timeout=PATIENCE_S))
+        elif name == "httpx":
+            http = stack.enter_context(httpx.Client(transport=consul.httpx_transport(verify=False)))
+        else:
+            http = stack.enter_context(requests.Session())
+            http.mount("http://", consul.requests_adapter())
+        yield {"aiohttp": by_aiohttp, "async httpx": by_httpx}.get(name, in_thread)
+
+
+@pytest.fixture(params=["aiohttp", "async httpx", "httpx", "requests"])
+def calling(request):
+    return lambda url, **options: library(request.param, url, **options)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Turns the client's clock forward."""
+    ahead, now = [], boot_clock.now
+    monkeypatch.setattr(boot_clock, "now", lambda: now() + sum(ahead))
+    return ahead.append
+
+
+def reads(agent):
+    return sum("passing=true" in str(request) for request in agent.requests)
+
+
+async def until(holds):
+    async with asyncio.timeout(PATIENCE_S):
+        while not (await found if asyncio.iscoroutine(found := holds()) else found):
+            await asyncio.sleep(0.005)
+
+
+async def fails(call):
+    try:
+        await call()
+    except UNREACHED as error:
+        return error
+    return None
+
+
+async def test_requests_of_two_clients_share_one_read_and_one_watch_which_ends_with_them(consul, calling, port):
+    await consul.service("web", port=port)
+    async with calling(consul.url) as one, calling(consul.url) as other:
+        await one()
+        assert await asyncio.gather(*(call() for call in (one, other) * 10)) == [200] * 20
+        await until(lambda: reads(consul) >= 2)
+        assert reads(consul) == 2
+    names = [task.get_name() for task in asyncio.all_tasks()] + [thread.name for thread in threading.enumerate()]
+    assert "watch of a service" not in names
+
+
+async def test_a_client_takes_over_the_watch_of_one_that_is_closed(consul, port, monkeypatch):
+    service = await consul.service("web", port=port)
+    async with library("aiohttp", consul.url) as staying:
+        async with library("aiohttp", consul.url) as leaving:
+            assert (await leaving(), await staying()) == (200, 200)
+        assert await staying() == 200
+        monkeypatch.setattr(NEWS, "outdates", lambda *_: False)
+        await service.set_status("critical")
+        await until(lambda: fails(staying))
+
+
+async def test_the_watch_brings_what_another_process_changes(consul, calling, port, monkeypatch):
+    monkeypatch.setattr(NEWS, "outdates", lambda *_: False)
+    service = await consul.service("web", port=port)
+    async with calling(consul.url) as call:
+        assert await call() == 200
+        await service.set_status("critical")
+        await until(lambda: fails(call))
+
+
+async def test_what_this_process_changes_counts_at_once_however_late_the_watch_is(consul, calling, port, monkeypatch):
+    async def late(table, caller):
+        await caller.pause(10 * PATIENCE_S)
+
+    monkeypatch.setattr(tables.Table, "follow", late)
+    monkeypatch.setattr(tables, "EMPTY_READS_MAX", 0)
+    service = await consul.service("web", port=port, ttl="30s")
+    async with calling(consul.url) as call:
+        for status in ("passing", "critical", "passing"):
+            await service.set_status(status)
+            assert bool(await fails(call)) == (status == "critical")
+        await consul.advance("31s")
+        assert "no instance is passing" in str(await fails(call))
+
+
+def test_only_what_can_change_a_service_is_news():
+    news = News()
+
+    def is_news(method, target, body=b"", index=0):
+        known = news.latest
+        news.note(method, target, body, Reply(200, index, b""))
+        return news.outdates(known, "web", "", 7)
+
+    updates = (b'{"Status": "%s", "Output": "%d"}' % (status, n) for n, status in enumerate([b"a", b"a", b"b", b"a"]))
+    assert [is_news("PUT", "/v1/agent/check/update/c", body) for body in updates] == [True, False, True, True]
+    assert [is_news("GET", "/v1/health/service/web?passing", index=index) for index in (7, 8)] == [False, True]
+    assert not any(is_news("GET", f"/v1/health/service/{other}", index=8) for other in ("db", "web?dc=dc2"))
+    assert [is_news("PUT", "/v1/txn", body) for body in (b'[{"KV": {}}]', b'[{"Check": {}}]')] == [False, True]
+    assert not is_news("PUT", "/v1/session/renew/a")
+
+
+async def test_an_empty_table_asks_again_but_not_for_every_request(consul, monkeypatch):
+    now = boot_clock.now()
+    monkeypatch.setattr(boot_clock, "now", lambda: now)
+    async with library("aiohttp", consul.url) as call:
+        for _ in range(20):
+            assert await fails(call)
+        assert sum("stale" not in str(each) for each in consul.requests if "passing=true" in str(each)) == (
+            1 + tables.EMPTY_READS_MAX
+        )
+
+
+async def test_the_last_known_instances_serve_for_an_hour_with_one_warning(consul, calling, port, clock, caplog):
+    await consul.service("web", port=port)
+    async with calling(consul.url) as call:
+        assert await call() == 200
+        await consul.kill()
+        await until(lambda: caplog.records)
+        clock(tables.OUTAGE_S - 10 * PATIENCE_S)
+        assert [await call() for _ in range(3)] == [200] * 3
+        clock(10 * PATIENCE_S)
+        assert "does not answer" in str(await fails(call))
+        assert ["serves for up to 60 minutes" in record.getMessage() for record in caplog.records] == [True]
+        await consul.restart()
+        await consul.service("web", port=port)
+        assert await call() == 200
+
+
+async def test_many_clients_are_served_through_the_loss_of_the_quorum_and_consul_is_hardly_asked(port, monkeypatch):
+    async def client():
+        return [await call() for _ in range(5)]
+
+    async with Cluster(servers=3) as cluster:
+        agent, *others = cluster.servers
+        await agent.service("web", port=port)
+        async with library("aiohttp", agent.url) as call:
+            statuses = await asyncio.gather(*(client() for _ in range(200)))
+            for other in others:
+                await other.kill()
+            await until(lambda: has_no_leader(agent))
+            statuses += await asyncio.gather(*(client() for _ in range(200)))
+            assert Counter(status for each in statuses for status in each) == {200: 2000}
+            assert reads(agent) <= 3  # the table, its watch, and one more watch if the server's health changed
+        monkeypatch.setattr(tables, "BRIEF_S", 0.05)
+        async with library("requests", agent.url) as newcomer:
+            assert await newcomer() == 200
+
+
+async def has_no_leader(agent):
+    return (await agent.send("GET", "/v1/status/leader")).json() == ""
+
+
+async def test_a_server_that_lags_does_not_turn_the_table_back(consul, port):
+    class Lagging(Consul):
+        async def send(self, method, target, body=b"", **options):
+            targets.append(target)
+            return Reply(200, 1, b"[]") if len(targets) == 2 else await super().send(method, target, body, **options)
+
+    targets = []
+    await consul.service("web", port=port)
+    async with Lagging(consul.url) as client:
+        await client.resolver().resolve(HOST)
+        await until(lambda: len(targets) >= 3)
+        assert "stale" not in targets[2] and await client.resolver().resolve(HOST)
+
+
+@pytest.mark.parametrize(("version", "is_told"), [("1.10.11", False), ("1.16.4", True)])
+async def test_a_token_that_may_not_read_is_named_and_shares_no_table(port, version, is_told):
+    async with Agent(acl=ACL, present_version=version) as agent:
+        await agent.service("web", port=port)
+        blind = await agent.client.acl.create_token()
+        async with (
+            library("async httpx", agent.url, token=agent.token) as allowed,
+            library("async httpx", agent.url, token=blind.secret) as refused,
+        ):
+            assert await allowed() == 200
+            error = await fails(refused)
+            assert "the token may not read" in str(error)
+            assert isinstance(error.__cause__, PermissionDenied) == is_told
+
+
+async def test_a_deleted_token_is_no_outage(port):
+    async with Agent(acl=ACL) as agent:
+        service = await agent.service("web", port=port)
+        token = await agent.client.acl.create_token(policies=["global-management"])
+        async with library("async httpx", agent.url, token=token.secret) as call:
+            assert await call() == 200
+            await agent.client.acl.delete_token(token.accessor)
+            await service.set_status("passing")
+            assert isinstance((await fails(call)).__cause__, TokenNotFound)
+
+
+async def test_tables_and_their_watches_are_bounded(consul, monkeypatch):
+    monkeypatch.setattr(directory, "TABLES_MAX", 3)
+    async with Consul(consul.url) as client:
+        for number in range(10):
+            with pytest.raises(OSError, match="no instance"):
+                await client.resolver().resolve(f"s{number}.service.consul")
+        await until(lambda: [task.get_name() for task in asyncio.all_tasks()].count("watch of a service") == 3)
+
+
+async def test_weights_count(consul, monkeypatch):
+    monkeypatch.setattr(discovery, "random", random.Random(1))
+    for port, weight in ((1, 1), (2, 99)):
+        body = b'{"Name": "web", "ID": "%d", "Port": %d, "Weights": {"Passing": %d}}' % (port, port, weight)
+        await consul.send("PUT", "/v1/agent/service/register", body)
+    await anext(found async for found in consul.client.watch_instances("web") if len(found) == 2)
+    async with Consul(consul.url) as client:
+        firsts = Counter([(await client.resolver().resolve(HOST))[0]["port"] for _ in range(1000)])
+    assert 1 <= firsts[1] <= 30
+
+
+async def test_an_instance_that_refuses_is_avoided(consul, calling, port, monkeypatch):
+    avoided, avoid = [], Destinations.avoid
+    monkeypatch.setattr(discovery, "AVOIDED_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(Destinations, "avoid", lambda found, place: (avoided.append(place[1]), avoid(found, place)))
+    monkeypatch.setattr(Destinations, "_drawn", lambda found: sorted(found._all, key=lambda each: each[1] == port))
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        await consul.service("web", id="refuses", port=refusing.getsockname()[1])
+        service = await consul.service("web", port=port)
+        async with calling(consul.url) as call:
+            assert [await call() for _ in range(3)] == [200] * 3
+            await service.set_status("passing")  # a new read keeps what is known
+            assert await call() == 200
+        assert avoided == [refusing.getsockname()[1]]
+
+
+def test_an_avoided_instance_is_the_last_resort_and_comes_back(clock):
+    found = Destinations([(("a", 1), 1), (("b", 1), 1)], is_ordered=True)
+    assert Attempts(found, "POST", is_replayable=False).advance(was_connected=False)
+    assert list(found) == [("b", 1), ("a", 1)]
+    clock(discovery.AVOIDED_S)
+    assert list(found) == [("a", 1), ("b", 1)]
+
+
+def test_a_blocking_watch_of_changes_begins_when_it_is_made():
+    with sync.Agent() as agent, sync.Consul(agent.url) as consul:
+        changes = consul.watch_changes(prefix="app/", timeout=PATIENCE_S)
+        agent.kv.put("app/color", "pink")
+        assert next(changes).key == "app/color"
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+async def test_no_call_overtakes_the_beginning_of_a_watch_of_changes(consul, is_away):
+    async with Consul(consul.url) as client:
+        if is_away:
+            await consul.kill()
+        changes = client.watch_changes(prefix="app/", timeout=PATIENCE_S)
+        if is_away:
+            with pytest.raises(ConsulError, match="does not answer"):
+                await client.kv.entries("app/")
+            await consul.restart()
+        assert await client.kv.entries("app/") == []
+        await consul.kv.put("app/color", "pink")
+        assert (await anext(changes)).key == "app/color"
