@@ -150,6 +150,7 @@ _LEADER_LOST = (
     "leadership (lost|transfer)|raft is already shutdown|rpc error setting read deadline"
     "|(^|rpc error making call: |failed to decode response: )((unexpected )?EOF$|i/o deadline reached|stream closed"
     "|connection reset|session shutdown|keepalive timeout|connection write timeout|(read|write|dial) tcp)"
+    "|error reading from server|connection error: desc|transport is closing"  # the stream behind a watch of health
 )
 """Said when the leader, or the connection to a server, went away during the request."""
 _BY_TEXT: tuple[tuple[str, type[APIError]], ...] = (
@@ -172,6 +173,7 @@ _JSON_TYPES = {"array": "a list", "object": "a mapping", "bool": "a boolean"}
 _REWORDED: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
     (r"^(?:rpc error making call: |(?:Bad request: )?Request decod(?:e|ing) failed: |json: |(?:raft )?apply failed: )+",
      ""),
+    ("^EOF$", "the agent's connection to a server broke: EOF"),
     (r"\d+ error\(s\) decoding:", "1 error occurred:"),
     (r"strconv\.\w+: parsing ", ""),
     (r"time: (?=invalid duration|missing unit|unknown unit)", ""),
