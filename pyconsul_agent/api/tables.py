@@ -142,7 +142,10 @@ class Table(Generic[T]):
                 await caller.pause(backoff_s(failures, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
                 failures, index = failures + 1, 0  # Consul may come back with a lower index
                 continue
-            self._is_followed, failures, waited_s = True, 0, caller.now() - began
+            self._is_followed, waited_s = True, caller.now() - began
+            if index or not found:  # with streaming, plain reads can succeed while every blocking query fails
+                failures = 0
+                self._note_recovery()
             if not found:  # a read without blocking queries
                 await caller.pause(WAIT_S)
             elif found == index and waited_s < POLL_S:  # Consul did not wait
@@ -172,9 +175,12 @@ class Table(Generic[T]):
         self._stores += 1
 
     def _confirm(self, now: float) -> None:
+        self._confirmed, self._failure = now, None
+
+    def _note_recovery(self) -> None:
         if self._is_warned:
-            LOG.info("Consul answers %s again", self._call.path)
-        self._confirmed, self._failure, self._is_warned = now, None, False
+            self._is_warned = False
+            LOG.info("the watch of %s works again", self._call.path)
 
     def _fail(self, error: RequestFailed) -> None:
         self._failure = error

@@ -3,6 +3,8 @@
 import asyncio
 import random
 import socket
+import subprocess
+import sys
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -15,6 +17,8 @@ from aiohttp import web
 
 from pyconsul_agent import Agent, Cluster, Consul, ConsulError, PermissionDenied, Reply, TokenNotFound, sync
 from pyconsul_agent.api import directory, discovery, tables
+from pyconsul_agent.api.caller import Caller, finish
+from pyconsul_agent.api.calls import reading
 from pyconsul_agent.api.discovery import Attempts, Destinations
 from pyconsul_agent.api.news import NEWS, News
 from pyconsul_agent.env import boot_clock
@@ -238,6 +242,29 @@ async def test_a_server_that_lags_does_not_turn_the_table_back(consul, port):
         assert "stale" not in targets[2] and await client.resolver().resolve(HOST)
 
 
+def test_a_watch_whose_blocking_queries_fail_slows_down_and_warns_once(caplog):
+    class Streaming(Caller):
+        """HashiCorp's client agent, whose stream from a server is broken."""
+
+        def __init__(self):
+            self.time_s, self.asked = 0.0, 0
+
+        def now(self):
+            return self.time_s
+
+        async def pause(self, seconds):
+            self.time_s += seconds
+
+        async def send(self, method, target, body=b"", timeout_s=None):
+            self.asked += 1
+            return Reply(500, 0, b"error reading from server: EOF") if "index=" in target else Reply(200, 9, b"[1]")
+
+    caller, table = Streaming(), tables.Table(reading("/v1/health/service/web", list, {}))
+    assert finish(table.value(caller, PATIENCE_S)) == [1]
+    finish(table.follow(caller))
+    assert caller.time_s >= tables.UNUSED_S > caller.asked and len(caplog.records) == 1
+
+
 @pytest.mark.parametrize(("version", "is_told"), [("1.10.11", False), ("1.16.4", True)])
 async def test_a_token_that_may_not_read_is_named_and_shares_no_table(port, version, is_told):
     async with Agent(acl=ACL, present_version=version) as agent:
@@ -328,3 +355,21 @@ async def test_no_call_overtakes_the_beginning_of_a_watch_of_changes(consul, is_
         assert await client.kv.entries("app/") == []
         await consul.kv.put("app/color", "pink")
         assert (await anext(changes)).key == "app/color"
+
+
+FORK = """
+import os, sys, threading
+from pyconsul_agent import sync
+from pyconsul_agent.api.caller import finish
+with sync.Consul(sys.argv[1]) as consul:
+    assert finish(consul._directory.destinations("web.service.consul"))
+    if pid := os.fork():
+        assert os.waitpid(pid, 0)[1] == 0
+    assert finish(consul._directory.destinations("web.service.consul"))
+    assert [thread.name for thread in threading.enumerate()].count("watch of a service") == 1
+"""
+
+
+def test_a_forked_child_has_a_watch_of_its_own(consul):
+    consul.service("web", port=1)
+    subprocess.run([sys.executable, "-c", FORK, consul.url], check=True, timeout=2 * PATIENCE_S)
