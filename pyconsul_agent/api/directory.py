@@ -6,8 +6,6 @@ import math
 import os
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
-from dataclasses import replace
-from functools import partial
 from http import HTTPStatus
 from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
@@ -78,7 +76,7 @@ class Directory:
         for datacenter in (await self._value(self._table("datacenters", _read_datacenters), end))[: 1 + FAILOVERS_MAX]:
             try:
                 if found := await self._value(
-                    self._instances(replace(name, datacenter=datacenter, place=""), via), end
+                    self._instances(name._replace(datacenter=datacenter, place=""), via), end
                 ):
                     return found
             except ConsulError as error:
@@ -88,7 +86,7 @@ class Directory:
         return None
 
     def _instances(self, name: ServiceName, via: str, node: str = "") -> Table[Destinations]:
-        return self._table((name, via, node), partial(_read_destinations, name, via, node), name.service)
+        return self._table((name, via, node), lambda: _read_destinations(name, via, node), name.service)
 
     def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
         if (owner := self._owner()) != self._owned_by:  # those of before a fork have no watch here

@@ -7,7 +7,7 @@ import itertools
 import random
 import re
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from pyconsul_agent import patterns
 from pyconsul_agent.env import boot_clock
@@ -31,8 +31,7 @@ Destination = tuple[str, int]
 """Address and port. A service without a port has 0, and takes that of the URL."""
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceName:
+class ServiceName(NamedTuple):
     """What a host name asks for. `place` is "local", "nearest" or empty."""
 
     service: str

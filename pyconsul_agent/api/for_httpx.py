@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import finish
@@ -17,6 +17,7 @@ with extra("httpx", "httpx"):
 
 T = TypeVar("T")
 
+ADDRESSES_MAX = 4096
 UNCONNECTED = (httpx.ConnectError, httpx.ConnectTimeout)
 FAILURES = (*UNCONNECTED, httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 
@@ -28,9 +29,9 @@ class _Pools(Generic[T]):
         self._make = make
         self.by_name = {"": make()}
 
-    def of(self, url: httpx.URL) -> T:
+    def of(self, scheme: str, host: str) -> T:
         """Connections are kept by address, so each name that a certificate is checked for has its own pool."""
-        name = url.host if url.scheme == "https" and is_service(url.host) else ""
+        name = host if scheme == "https" and is_service(host) else ""
         return self.by_name[name] if name in self.by_name else self.by_name.setdefault(name, self._make())
 
 
@@ -43,13 +44,14 @@ class ServiceTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """See httpx."""
-        pool = self._pools.of(request.url)
-        if not is_service(request.url.host):
+        host = request.url.host
+        pool = self._pools.of(request.url.scheme, host)
+        if not is_service(host):
             return pool.handle_request(request)
-        attempts = finish(_attempts(self._directory, request))
+        attempts = finish(_attempts(self._directory, host, request))
         while True:
             try:
-                return pool.handle_request(_addressed(request, attempts.destination))
+                return pool.handle_request(_addressed(request, host, attempts.destination))
             except FAILURES as error:
                 if not attempts.advance(was_connected=not isinstance(error, UNCONNECTED)):
                     raise
@@ -69,13 +71,14 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """See httpx."""
-        pool = self._pools.of(request.url)
-        if not is_service(request.url.host):
+        host = request.url.host
+        pool = self._pools.of(request.url.scheme, host)
+        if not is_service(host):
             return await pool.handle_async_request(request)
-        attempts = await _attempts(self._directory, request)
+        attempts = await _attempts(self._directory, host, request)
         while True:
             try:
-                return await pool.handle_async_request(_addressed(request, attempts.destination))
+                return await pool.handle_async_request(_addressed(request, host, attempts.destination))
             except FAILURES as error:
                 if not attempts.advance(was_connected=not isinstance(error, UNCONNECTED)):
                     raise
@@ -86,8 +89,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
             await pool.aclose()
 
 
-async def _attempts(directory: Directory, request: httpx.Request) -> Attempts:
-    host = request.url.host
+async def _attempts(directory: Directory, host: str, request: httpx.Request) -> Attempts:
     try:
         found = await directory.destinations(host, timeout_s=request.extensions.get("timeout", {}).get("connect"))
         return Attempts(found, request.method, is_replayable=isinstance(request.stream, httpx.ByteStream))
@@ -95,12 +97,38 @@ async def _attempts(directory: Directory, request: httpx.Request) -> Attempts:
         raise httpx.ConnectError(f"{host}: {error}", request=request) from error
 
 
-def _addressed(request: httpx.Request, destination: Destination) -> httpx.Request:
+class _InstanceURL(httpx.URL):
+    """A service's URL with an instance's host and port, which is where httpx's transports connect.
+
+    `copy_with` would parse the whole URL again, which takes a tenth of the time of a request.
+    """
+
+    def __init__(self, url: httpx.URL, destination: Destination) -> None:
+        super().__init__(url)
+        self._instance_host, self._instance_port = _raw_host(destination[0]), destination[1] or url.port
+
+    @property
+    def raw_host(self) -> bytes:
+        return self._instance_host
+
+    @property
+    def port(self) -> int | None:
+        return self._instance_port
+
+
+@lru_cache(ADDRESSES_MAX)
+def _raw_host(address: str) -> bytes:
+    """Raises InvalidURL."""
+    return httpx.URL(scheme="http", host=address).raw_host
+
+
+def _addressed(request: httpx.Request, host: str, destination: Destination) -> httpx.Request:
     """A copy for one instance. The Host header and the name in the certificate stay those of the service."""
-    address, port = destination
+    addressed = object.__new__(httpx.Request)  # `copy.copy` would leave out the body
+    vars(addressed).update(vars(request))
+    addressed.extensions = {"sni_hostname": host.rstrip("."), **request.extensions}
     try:
-        url = request.url.copy_with(host=address, port=port or request.url.port)
+        addressed.url = _InstanceURL(request.url, destination)
     except httpx.InvalidURL as error:
-        raise httpx.ConnectError(f"{request.url.host}: {error}", request=request) from error
-    extensions = {"sni_hostname": request.url.host.rstrip("."), **request.extensions}
-    return httpx.Request(request.method, url, headers=request.headers, stream=request.stream, extensions=extensions)
+        raise httpx.ConnectError(f"{host}: {error}", request=request) from error
+    return addressed
