@@ -7,6 +7,7 @@ import math
 import socket
 from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
+from http import HTTPStatus
 from typing import Any
 from weakref import WeakSet
 
@@ -24,8 +25,29 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.timeouts import timeout as time_limit
 from pyconsul_agent.errors import ConsulError
 
-_DELIVERY: ContextVar[Delivery] = ContextVar("delivery")
-"""The request for which a connector is asked. aiohttp asks it in the task of the caller."""
+REFUSAL_BYTES_MAX = 1024
+
+
+class _Attempt:
+    """One `request` of aiohttp, which asks its connector in the task of the caller."""
+
+    def __init__(self, delivery: Delivery) -> None:
+        self.delivery = delivery
+        self.socket: socket.socket | None = None
+        """A duplicate of a write's new connection."""
+
+    def unread_refusal(self) -> Reply | None:
+        """The 429 of a full agent, which closes at once. If sending fails for that, asyncio reads no more."""
+        if self.socket is not None:
+            with suppress(OSError):
+                self.socket.setblocking(False)
+                head, _, body = self.socket.recv(REFUSAL_BYTES_MAX).partition(b"\r\n\r\n")
+                if head.startswith(b"HTTP/1.1 429 "):
+                    return Reply(HTTPStatus.TOO_MANY_REQUESTS, 0, body)
+        return None
+
+
+_ATTEMPT: ContextVar[_Attempt] = ContextVar("attempt")
 
 
 class _Once(aiohttp.BaseConnector):
@@ -40,7 +62,8 @@ class _Once(aiohttp.BaseConnector):
         self._used: WeakSet[object] = WeakSet()
 
     async def connect(self, *arguments: Any, **named: Any) -> Link:
-        delivery = _DELIVERY.get()
+        attempt = _ATTEMPT.get()
+        delivery = attempt.delivery
         is_write = delivery.method != "GET"
         if is_write and delivery.was_sent:
             raise aiohttp.ServerDisconnectedError
@@ -48,6 +71,8 @@ class _Once(aiohttp.BaseConnector):
         while is_write and link.protocol in self._used and not _is_open(link):
             link.close()
             link = await super().connect(*arguments, **named)
+        if is_write and link.protocol not in self._used:
+            attempt.socket = _duplicate(link)
         self._used.add(link.protocol)
         delivery.was_sent = True
         return link
@@ -61,13 +86,21 @@ class _Unix(_Once, aiohttp.UnixConnector):
     pass
 
 
+def _duplicate(link: Link) -> socket.socket | None:
+    """Its socket, to be read beside asyncio. None if it is closed, or the process has no descriptor left."""
+    own = link.transport.get_extra_info("socket") if link.transport else None
+    try:
+        return None if own is None else socket.fromfd(own.fileno(), own.family, own.type)
+    except OSError:
+        return None
+
+
 def _is_open(link: Link) -> bool:
     """Whether a kept connection is still good. A loop that was busy has not yet seen that the agent closed it."""
-    own = link.transport.get_extra_info("socket") if link.transport else None
-    if own is None:
+    if (duplicate := _duplicate(link)) is None:
         return False
-    with socket.fromfd(own.fileno(), own.family, own.type) as copy:
-        return is_quiet(copy)
+    with duplicate:
+        return is_quiet(duplicate)
 
 
 class AiohttpTransport:
@@ -121,7 +154,8 @@ class AiohttpTransport:
 
     async def _attempt(self, delivery: Delivery, body: bytes) -> Reply:
         self._check_open()
-        outer = _DELIVERY.set(delivery)
+        attempt = _Attempt(delivery)
+        outer = _ATTEMPT.set(attempt)
         try:
             limits = aiohttp.ClientTimeout(
                 total=delivery.left_s(), sock_connect=CONNECT_S, sock_read=delivery.silence_s, ceil_threshold=math.inf
@@ -131,9 +165,15 @@ class AiohttpTransport:
                 server_hostname=self._connection.server_name, timeout=limits,
             ) as answer:  # fmt: skip
                 return reply_of(answer.status, answer.headers.get, await answer.read())
+        except aiohttp.ClientError:
+            if (refusal := attempt.unread_refusal()) is None:
+                raise
+            return refusal
         finally:
+            if attempt.socket is not None:
+                attempt.socket.close()
             with suppress(ValueError):  # the collector closes an abandoned coroutine in another context
-                _DELIVERY.reset(outer)
+                _ATTEMPT.reset(outer)
 
     def _session(self, lane: Lane) -> aiohttp.ClientSession:
         """Each lane keeps its own connections, and bounds their number."""
