@@ -198,6 +198,7 @@ class HTTPTransport:
         finally:
             lane.turns.remove(turn)
             lane.wake()
+            self._give_back()  # only now, so that the last of several to leave counts none of the others
 
     @contextmanager
     def exchange(
@@ -228,7 +229,6 @@ class HTTPTransport:
                 self._idle.setdefault(lane, deque()).append(link)
             else:
                 link.close()
-            self._give_back()
 
     def _ask(self, link: _Link, method: str, target: str, body: bytes | Readable | None) -> http.client.HTTPResponse:
         if link.sock is None:
@@ -251,7 +251,7 @@ class HTTPTransport:
         """Close connections that have been idle for long, and those for which a lane that calms down has no use."""
         now = boot_clock.now()
         for lane, links in list(self._idle.items()):
-            wanted = min(lane.idle_max, self._idle_max) + max(len(lane.turns) - 1, 0)
+            wanted = min(lane.idle_max, self._idle_max) + len(lane.turns)
             expired = sum(now - link.idle_since >= lane.idle_s for link in links.copy())
             for _ in range(max(expired, len(links) - wanted)):
                 if (link := _take(links, oldest=True)) is not None:
