@@ -12,9 +12,10 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.resolver import ServiceResolver
-from pyconsul_agent.api.transport import Reply, limit_of
+from pyconsul_agent.api.resolver import AsyncDirectory, ServiceConnector, ServiceResolver
+from pyconsul_agent.api.transport import CLOSED, Reply, limit_of
 from pyconsul_agent.api.transports.aio import AiohttpTransport
+from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -24,13 +25,22 @@ if TYPE_CHECKING:
 
 
 class Consul(Client):
-    """`async with Consul() as consul`. Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do."""
+    """`async with Consul() as consul`, or `consul = Consul()` and `await consul.aclose()` at the end.
+
+    Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do. It connects at its first call.
+    """
 
     def __init__(
-        self, url: str = "", *, token: str = "", tls: ssl.SSLContext | None = None, timeout: Duration | None = None
+        self,
+        url: str = "",
+        *,
+        token: str = "",
+        tls: ssl.SSLContext | None = None,
+        timeout: Duration | None = None,
+        limits: Limits | None = None,
     ) -> None:
-        """`timeout` is that of calls without one of their own. Raises ConfigError."""
-        self._use(from_environment(os.environ, url, token, tls), timeout)
+        """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
+        self._use(from_environment(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection) -> Self:
@@ -39,11 +49,13 @@ class Consul(Client):
         self._use(connection, None)
         return self
 
-    def _use(self, connection: Connection, timeout: Duration | None) -> None:
-        self._connection = connection
+    def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
+        self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else seconds_of(timeout)
         self._transport: AiohttpTransport | None = None
+        self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
+        self._directory = AsyncDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
         return f"Consul({self.url!r})"
@@ -54,15 +66,23 @@ class Consul(Client):
         return self._connection.url
 
     async def __aenter__(self) -> Self:
-        if self._transport is not None:
+        if self._is_entered:
             raise ConsulError("this Consul is open already")
-        self._transport = AiohttpTransport(self._connection)
+        self._is_entered, self._is_closed = True, False
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close its connections. Calls and watches that wait in other tasks raise ConsulError."""
+        self._is_entered, self._is_closed = False, True
         transport, self._transport = self._transport, None
-        if transport is not None:
-            await transport.close()
+        try:
+            await self._directory.close()
+        finally:
+            if transport is not None:
+                await transport.close()
 
     if not TYPE_CHECKING:
 
@@ -73,8 +93,10 @@ class Consul(Client):
 
     async def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
+        if self._is_closed:
+            raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
         if self._transport is None:
-            raise ConsulError("Consul is used outside of `async with`")
+            self._transport = AiohttpTransport(self._connection, self._limits)
         return await self._transport.send(method, target, body, timeout=limit_of(target, timeout, self._timeout_s))
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
@@ -82,23 +104,23 @@ class Consul(Client):
 
         With `dns`, host and port of Consul's DNS interface, that is asked, which knows prepared queries too.
         """
-        return ServiceResolver(self._caller, dns)
+        return ServiceResolver(self._caller, dns, directory=self._directory)
 
     def connector(self, *, dns: tuple[str, int] | None = None) -> aiohttp.TCPConnector:
         """For `aiohttp.ClientSession(connector=...)`: `resolver` for every request.
 
         A connection that was kept would go on to an instance that has become critical.
         """
-        return aiohttp.TCPConnector(resolver=self.resolver(dns=dns), use_dns_cache=False, force_close=True)
+        return ServiceConnector(self.resolver(dns=dns))
 
     def httpx_transport(self, **options: Any) -> httpx.AsyncBaseTransport:
         """For `httpx.AsyncClient(transport=...)`: service names as hosts. Takes the options of `AsyncHTTPTransport`."""
         from pyconsul_agent.api.for_httpx import AsyncServiceTransport
 
-        return AsyncServiceTransport(self._caller, **options)
+        return AsyncServiceTransport(self._directory, **options)
 
     def tls(self, service: str) -> ServiceTLS:
         """Mutual TLS as this service, with certificates that renew themselves: `async with consul.tls("web")`."""
         from pyconsul_agent.api.connect.service import ServiceTLS
 
-        return ServiceTLS(self._caller, service)
+        return ServiceTLS(self._caller, service, self._directory)
