@@ -84,8 +84,8 @@ class Agent(Described):
             raise
 
     async def stop(self) -> None:
-        """End it and all that belongs to it. Idempotent."""
-        if self._thread is None:
+        """End it and all that belongs to it. Idempotent. A forked child leaves it to its parent."""
+        if self._thread is None or self._thread.is_inherited:
             return
         try:
             await self._there(self._member.end("has been stopped"))

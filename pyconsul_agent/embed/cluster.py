@@ -115,8 +115,8 @@ class Cluster:
             raise
 
     async def stop(self) -> None:
-        """End all of them at once. Idempotent."""
-        if self._thread is None:
+        """End all of them at once. Idempotent. A forked child leaves them to its parent."""
+        if self._thread is None or self._thread.is_inherited:
             return
         try:
             await self._there(self._end())

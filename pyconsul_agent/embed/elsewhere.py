@@ -60,7 +60,9 @@ class RunningAgent(Agent):
         self._dns_port = own.get("DebugConfig", {}).get("DNSPort", DNS_PORT)
 
     async def stop(self) -> None:
-        """Remove what was made through this object. Idempotent."""
+        """Remove what was made through this object. Idempotent. A forked child leaves that to its parent."""
+        if self._thread is not None and self._thread.is_inherited:
+            return
         try:
             while self._made:
                 await self.send(*self._made.pop())

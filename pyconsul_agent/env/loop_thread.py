@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import os
 import selectors
 import sys
 import threading
@@ -16,9 +17,10 @@ from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from pyconsul_agent.env import boot_clock
+from pyconsul_agent.env import boot_clock, forks
 from pyconsul_agent.env.freezing import prepare_certificates
 from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import ConsulError
 
 T = TypeVar("T")
 
@@ -47,6 +49,11 @@ class _Selector(selectors.DefaultSelector):
         self.targets: list[float] = []
         """Up to when each of those who turn the clock wants it turned."""
         self.outside: list[tuple[Callable[[], bool], float]] = []
+        forks.keep_from_children(self)
+
+    def close(self) -> None:
+        forks.forget(self)
+        super().close()
 
     def now(self) -> float:
         return _monotonic() + self.ahead_s
@@ -160,12 +167,18 @@ class LoopThread:
     def __init__(self, name: str, kind: type[TurnableLoop] = TurnableLoop) -> None:
         prepare_certificates()
         self.loop = kind()
+        self._pid = os.getpid()
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         try:
             self._thread.start()
         except RuntimeError:  # the system has no more threads
             self.loop.close()
             raise
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child, which has neither the thread nor the loop's sockets."""
+        return self._pid != os.getpid()
 
     def _main(self) -> None:
         asyncio.set_event_loop(self.loop)
@@ -217,13 +230,19 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
     def _check(self, work: Coroutine[Any, Any, Any]) -> None:
+        if self.is_inherited:
+            work.close()
+            raise ConsulError(
+                f"{self._thread.name} runs in process {self._pid}, from which this one was forked: "
+                "reach an agent from here by its `url`, with `sync.Consul` or `Consul`"
+            )
         if self.loop.is_closed():
             work.close()
             raise RuntimeError(f"{self._thread.name} has been stopped")
 
     def close(self) -> None:
-        """Cancel what still runs, end the thread. Idempotent."""
-        if self.loop.is_closed():
+        """Cancel what still runs, end the thread. Idempotent. In a forked child it does nothing."""
+        if self.loop.is_closed() or self.is_inherited:
             return
         self.run(self._cancel_all())
         self.loop.call_soon_threadsafe(self.loop.stop)

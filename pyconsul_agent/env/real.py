@@ -96,7 +96,12 @@ class RealFiles:
         except BaseException:
             os.close(descriptor)
             raise
-        return lambda: os.close(descriptor)
+
+        def unlock() -> None:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough: forked children have it too
+            os.close(descriptor)
+
+        return unlock
 
     def append(self, path: str, data: bytes, *, sync: bool = False) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)

@@ -1,0 +1,125 @@
+"""A forked child lets go of the sockets of event loops whose threads stayed in its parent.
+
+Else it keeps their ports and connections open: callers of an agent that has ended would wait instead of being refused,
+and the agent could not listen again.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+import selectors
+import socket
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+CHILD_S = 5.0
+"""So long a fork waits in the parent until the child has let go."""
+EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
+
+_selectors: set[selectors.BaseSelector] = set()
+_forking = threading.local()
+
+
+def keep_from_children(selector: selectors.BaseSelector) -> None:
+    """No forked child keeps what this selector watches, until `forget`."""
+    _selectors.add(selector)
+
+
+def forget(selector: selectors.BaseSelector) -> None:
+    """Before it is closed."""
+    _selectors.discard(selector)
+
+
+def _before() -> None:
+    _forking.pair = None
+    if _selectors:
+        with suppress(OSError):  # without descriptors the child lets go all the same, a moment later
+            _forking.pair = socket.socketpair()
+
+
+def _in_parent() -> None:
+    if _forking.pair is not None:
+        with _forking.pair[0] as own, suppress(OSError):  # a child that is late or dead holds up no fork
+            _forking.pair[1].close()
+            own.settimeout(CHILD_S)
+            own.recv(1)
+
+
+def _in_child() -> None:
+    try:
+        if _selectors:
+            _let_go()
+    finally:
+        _selectors.clear()
+        if _forking.pair is not None:
+            with _forking.pair[0], _forking.pair[1] as own:
+                own.send(b".")
+
+
+def _let_go() -> None:
+    """The descriptors are replaced, not closed: their objects live on, and would close a number that is reused."""
+    watched = {key.fd for selector in _selectors for key in selector.get_map().values()}
+    ports = {port for descriptor in watched if (port := _port(descriptor, is_connected=False))}
+    # A connection that has just been accepted, or is not being read, is in no selector.
+    accepted = {descriptor for descriptor in _open() if _is_among(_port(descriptor, is_connected=True), ports)}
+    for selector in _selectors:
+        with suppress(AttributeError, ValueError):  # poll has no descriptor, and that of kqueue is not inherited
+            watched.add(selector.fileno())  # type: ignore[attr-defined]
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for descriptor in watched | accepted:
+        if descriptor != nothing:
+            os.dup2(nothing, descriptor, inheritable=False)
+    if nothing not in watched:
+        os.close(nothing)
+
+
+def _open() -> list[int]:
+    for folder in ("/proc/self/fd", "/dev/fd"):
+        with suppress(OSError):
+            return [int(name) for name in os.listdir(folder)]
+    return []
+
+
+def _port(descriptor: int, *, is_connected: bool) -> tuple[str, int] | None:
+    """The local address of a TCP socket that is connected, or that listens."""
+    with suppress(OSError), _borrowed(descriptor) as sock:
+        if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
+            host, port = sock.getsockname()[:2]
+            return (host, port) if _has_peer(sock) == is_connected else None
+    return None
+
+
+def _has_peer(sock: _socket.socket) -> bool:
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True
+
+
+def _is_among(port: tuple[str, int] | None, ports: set[tuple[str, int]]) -> bool:
+    return port is not None and any((host, port[1]) in ports for host in (port[0], *EVERY_ADDRESS))
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
+    """Raises OSError for what is no socket."""
+    if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+        raise OSError("no socket")
+    default_s = socket.getdefaulttimeout()
+    socket.setdefaulttimeout(None)  # a default would make it non-blocking, for the parent too
+    try:
+        sock = _socket.socket(fileno=descriptor)  # so would the class that gevent puts into `socket`
+    finally:
+        socket.setdefaulttimeout(default_s)
+    try:
+        yield sock
+    finally:
+        sock.detach()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)
