@@ -65,12 +65,10 @@ class LocalAgent(Group[M]):
 
         `extra` has further fields by Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`.
         """
-        if isinstance(checks, Check | Mapping):
-            raise TypeError("checks are a list of Check: [Check.http(url)]")
         definition = service_definition(name, port, address, id, tags, meta)
         if definition["ID"]:
             escaped(definition["ID"])  # an ID that could not be deregistered is refused now
-        body = {**definition, **given(Checks=[_definition(check) for check in checks]), **(extra or {})}
+        body = {**definition, **check_definitions(checks), **(extra or {})}
         return command("PUT", f"{AGENT}/service/register", options, body, {"replace-existing-checks": True})
 
     @operation
@@ -203,6 +201,13 @@ def service_definition(
         "ID": id or name, "Name": name, "Port": port, "Address": address, "Tags": listed("tags", tags),
         "Meta": dict(meta or {}),
     }  # fmt: skip
+
+
+def check_definitions(checks: Sequence[Check]) -> Mapping[str, Any]:
+    """The field of a registration that has its checks, if there are any. Raises TypeError."""
+    if isinstance(checks, Check | Mapping):
+        raise TypeError("checks are a list of Check: [Check.http(url)]")
+    return given(Checks=[_definition(check) for check in checks])
 
 
 def _definition(check: Check) -> Document:

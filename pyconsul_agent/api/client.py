@@ -6,15 +6,16 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from typing import Any, ParamSpec, TypeVar, Unpack, cast
 
 from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.api.agent import LocalAgent, service_definition
+from pyconsul_agent.api.agent import LocalAgent, check_definitions, service_definition
 from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.calls import MISSING, Call, Options, Query, ReadOptions, encoded, escaped, reading
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Follower, read_changes
+from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.api.health import Health, Instance, read_instances
-from pyconsul_agent.api.holds import LockHold, SemaphoreHold, Terms
+from pyconsul_agent.api.holds import LockHold, Terms
 from pyconsul_agent.api.kv import KV, KV_PATH, BlockingKV, Entry, unsigned
 from pyconsul_agent.api.locks import BlockingLock, Lock
 from pyconsul_agent.api.mesh import CA, ConfigEntries, Intentions
@@ -35,6 +36,7 @@ from pyconsul_agent.api.operator import Operator, Snapshots
 from pyconsul_agent.api.queries import Queries
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.rows import first
+from pyconsul_agent.api.semaphores import SemaphoreHold
 from pyconsul_agent.api.sessions import Sessions
 from pyconsul_agent.api.txn import Txn, TxnResult, transaction
 from pyconsul_agent.api.watching import Watch, wait_text
@@ -143,24 +145,36 @@ class Client(Calls[Awaited]):
         meta: Mapping[str, str] | None = None,
         ttl: Duration = 15.0,
         connect: bool = False,
+        checks: Sequence[Check] = (),
     ) -> Registration:
         """An entry of this program in the catalog, passing while it runs: `async with consul.registered(...)`.
 
         `ttl` is how long after its last sign of life the program counts as failed. Without an `id` it is made of name,
         address and port, so that instances with one agent do not replace one another. `connect` says that the port
-        speaks mutual TLS (`tls`), so that proxies and other such programs find it.
+        speaks mutual TLS (`tls`), so that proxies and other such programs find it. `checks` are further ones, which
+        the agent runs.
         """
-        return Registration(self._caller, _own(name, port, address, id, tags, meta, connect=connect), ttl)
+        return Registration(self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl)
 
     def lock(
-        self, key: str, *, value: str | bytes = b"", ttl: Duration = 15.0, timeout: Duration | None = None
+        self,
+        key: str,
+        *,
+        value: str | bytes = b"",
+        ttl: Duration = 15.0,
+        timeout: Duration | None = None,
+        interrupt: bool = True,
+        on_lost: Callable[[], object] | None = None,
+        delete_key: bool = False,
     ) -> Lock:
         """Hold a lock on `key`: `async with consul.lock(...)`. `value` tells others who has it.
 
         `ttl` is how long after its last sign of life the program loses the lock. After `timeout` of waiting
-        LockTimeout is raised; 0 tries once.
+        LockTimeout is raised; 0 tries once. At a loss `on_lost` is called, and the block is cancelled unless
+        `interrupt` is False. With `delete_key` the key goes with its last holder.
         """
-        return Lock(self._caller, LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout)))
+        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
+        return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def semaphore(
         self,
@@ -170,14 +184,30 @@ class Client(Calls[Awaited]):
         value: str | bytes = b"",
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
+        interrupt: bool = True,
+        on_lost: Callable[[], object] | None = None,
+        delete_key: bool = False,
     ) -> Lock:
         """A lock that up to `limit` programs hold at a time, with its keys below `prefix`."""
-        hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout))
-        return Lock(self._caller, hold)
+        hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
+        return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
-    def leading(self, service: str, candidate: str, *, ttl: Duration = 15.0, timeout: Duration | None = None) -> Lock:
+    def leading(
+        self,
+        service: str,
+        candidate: str,
+        *,
+        ttl: Duration = 15.0,
+        timeout: Duration | None = None,
+        interrupt: bool = True,
+        on_lost: Callable[[], object] | None = None,
+        delete_key: bool = False,
+    ) -> Lock:
         """Wait to be elected, and lead while the block runs: a lock on `service/<service>/leader`."""
-        return self.lock(LEADER_KEY.format(service), value=candidate, ttl=ttl, timeout=timeout)
+        return self.lock(
+            LEADER_KEY.format(service), value=candidate, ttl=ttl, timeout=timeout, interrupt=interrupt, on_lost=on_lost,
+            delete_key=delete_key,
+        )  # fmt: skip
 
 
 class BlockingClient(Calls[Blocking], blocking=True):
@@ -202,15 +232,31 @@ class BlockingClient(Calls[Blocking], blocking=True):
         meta: Mapping[str, str] | None = None,
         ttl: Duration = 15.0,
         connect: bool = False,
+        checks: Sequence[Check] = (),
     ) -> BlockingRegistration:
         """An entry of this program in the catalog, passing while it runs: `with consul.registered(...)`."""
-        return BlockingRegistration(self._caller, _own(name, port, address, id, tags, meta, connect=connect), ttl)
+        return BlockingRegistration(
+            self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl
+        )
 
     def lock(
-        self, key: str, *, value: str | bytes = b"", ttl: Duration = 15.0, timeout: Duration | None = None
+        self,
+        key: str,
+        *,
+        value: str | bytes = b"",
+        ttl: Duration = 15.0,
+        timeout: Duration | None = None,
+        interrupt: bool = True,
+        on_lost: Callable[[], object] | None = None,
+        delete_key: bool = False,
     ) -> BlockingLock:
-        """Hold a lock on `key`: `with consul.lock(...)`. After `timeout` of waiting LockTimeout is raised."""
-        return BlockingLock(self._caller, LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout)))
+        """Hold a lock on `key`: `with consul.lock(...)`. After `timeout` of waiting LockTimeout is raised.
+
+        At a loss `on_lost` is called in another thread, and the block is interrupted unless `interrupt` is False. With
+        `delete_key` the key goes with its last holder.
+        """
+        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
+        return BlockingLock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def semaphore(
         self,
@@ -220,16 +266,30 @@ class BlockingClient(Calls[Blocking], blocking=True):
         value: str | bytes = b"",
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
+        interrupt: bool = True,
+        on_lost: Callable[[], object] | None = None,
+        delete_key: bool = False,
     ) -> BlockingLock:
         """A lock that up to `limit` programs hold at a time, with its keys below `prefix`."""
-        hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout))
-        return BlockingLock(self._caller, hold)
+        hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
+        return BlockingLock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def leading(
-        self, service: str, candidate: str, *, ttl: Duration = 15.0, timeout: Duration | None = None
+        self,
+        service: str,
+        candidate: str,
+        *,
+        ttl: Duration = 15.0,
+        timeout: Duration | None = None,
+        interrupt: bool = True,
+        on_lost: Callable[[], object] | None = None,
+        delete_key: bool = False,
     ) -> BlockingLock:
         """Wait to be elected, and lead while the block runs: a lock on `service/<service>/leader`."""
-        return self.lock(LEADER_KEY.format(service), value=candidate, ttl=ttl, timeout=timeout)
+        return self.lock(
+            LEADER_KEY.format(service), value=candidate, ttl=ttl, timeout=timeout, interrupt=interrupt, on_lost=on_lost,
+            delete_key=delete_key,
+        )  # fmt: skip
 
 
 def _show_groups(kind: type[Calls[Any]], caller: Caller) -> None:
@@ -244,15 +304,24 @@ _show_groups(BlockingClient, BlockingCaller(cast("Any", None)))
 
 
 def _own(
-    name: str, port: int, address: str, id: str, tags: Sequence[str], meta: Mapping[str, str] | None, *, connect: bool
+    name: str,
+    port: int,
+    address: str,
+    id: str,
+    tags: Sequence[str],
+    meta: Mapping[str, str] | None,
+    checks: Sequence[Check],
+    *,
+    connect: bool,
 ) -> dict[str, Any]:
     own_id = id or "-".join(str(part) for part in (name, address, port) if part)
-    definition = service_definition(name, port, address, own_id, tags, meta)
+    definition = {**service_definition(name, port, address, own_id, tags, meta), **check_definitions(checks)}
     return {**definition, "Connect": {"Native": True}} if connect else definition
 
 
-def _terms(name: str, ttl: Duration, timeout: Duration | None) -> Terms:
-    return Terms(name, seconds_of(ttl), None if timeout is None else seconds_of(timeout))
+def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool) -> Terms:
+    timeout_s = None if timeout is None else seconds_of(timeout)
+    return Terms(name, seconds_of(ttl), timeout_s, deletes_key=deletes_key, marks_session=True)
 
 
 def _candidate(rows: Any) -> str | None:

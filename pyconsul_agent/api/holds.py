@@ -1,35 +1,43 @@
-"""The one lock and the one semaphore, over sessions and keys, as Consul's Go client uses them: all exclude one another.
+"""The one lock, over a session and a key, as Consul's Go client uses them: all exclude one another.
 
-Lock: the key is acquired for a session. Semaphore: each contender holds a key of its own below the prefix, and the list
-of holders at `<prefix>/.lock` is changed by compare-and-set. The flags of the keys say which of both it is.
+The key is acquired for the session. Its flags say whether it is a lock or a semaphore (`semaphores.py`).
 
 Why two never hold it at once: the session is bound to no health check, so it lasts at least its TTL from the moment
 when its last renewal was *sent*. A hold counts as lost a margin before that, by the clock alone, whatever requests
-hang. When a session is destroyed from outside, Consul's lock delay keeps others out until the holder has stopped.
+hang. When a session is destroyed from outside, Consul's lock delay keeps others out until the holder has stopped; so a
+renewal never counts for longer than that delay.
 
 Each step is a coroutine that waits only through a `Caller`. `locks.py` and the command `lock` run them.
 """
 
 from __future__ import annotations
 
-import json
 import math
+import os
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 from pyconsul_agent.api.caller import LOG, Caller
 from pyconsul_agent.api.calls import MISSING, Call, Options, command, escaped, reading, writing
 from pyconsul_agent.api.durations import duration_text
-from pyconsul_agent.api.errors import LockConflict, LockTimeout, NotFound, RequestFailed, RequestTimeout, is_passing
-from pyconsul_agent.api.kv import KV_PATH, Entry, delete_key, read_tree, write_key
+from pyconsul_agent.api.errors import (
+    LockConflict,
+    LockTimeout,
+    NoAnswer,
+    NotFound,
+    PermissionDenied,
+    RequestFailed,
+    RequestTimeout,
+    is_passing,
+)
+from pyconsul_agent.api.kv import KV_PATH, Entry, delete_key, write_key
 from pyconsul_agent.api.rows import id_of, many
+from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
 from pyconsul_agent.api.transport import JITTER
 from pyconsul_agent.api.watching import WAIT_S, wait_text
 from pyconsul_agent.errors import ConsulError
 
 LOCK_FLAGS = 0x2DDCCBC058A50C18
-SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
-SEMAPHORE_KEY = ".lock"
 TTL_S_MIN = 10.0
 LOCK_DELAY_S_MIN, LOCK_DELAY_S_MAX = 15.0, 60.0
 """Consul's default, and the most that it grants."""
@@ -39,11 +47,10 @@ REQUEST_S = 10.0
 """For a request while the lock is not held. Consul waits 7 s for a leader before it says that there is none."""
 GOODBYE_S = 5.0
 LATE_S = 2.0
-"""How much longer than its wait a blocking query may take while the lock is held."""
+"""How much longer than its wait a blocking query may take while the lock is held, and the least that a request is
+given when the time for acquiring runs out."""
 DELAYED_S = 1.0
 """Between attempts during an outage or a lock delay."""
-CONFLICTS_MAX = 20
-"""Compare-and-sets in a row that others may win."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +64,19 @@ class Terms:
     margin_s: float = 1.0
     """What the holder needs to stop: the hold is lost so long before its session can end."""
     errors_max: int | None = None
-    """Errors in a row that are waited out; None for as long as the session is certain."""
+    """Errors in a row that are waited out once there is a session; None for all, as long as the session is certain."""
+    deletes_key: bool = False
+    """Whether the key goes with its last holder."""
+    marks_session: bool = False
+    """Whether the session's name gets a random suffix, by which it is found when the answer with its ID is lost."""
 
     def __post_init__(self) -> None:
         if self.ttl_s < TTL_S_MIN:
             raise ValueError(f"Consul takes no session with a TTL below {TTL_S_MIN:g} s: {self.ttl_s:g}")
+
+
+class LockUnanswered(LockTimeout, RequestTimeout):
+    """The time for acquiring ran out while Consul did not answer."""
 
 
 class Hold(ABC):
@@ -78,7 +93,14 @@ class Hold(ABC):
         self._caller = caller
         self._value = value
         self._terms = terms
-        self._valid_s = terms.ttl_s - terms.margin_s
+        self._certain_s = min(terms.ttl_s, LOCK_DELAY_S_MAX)
+        """For so long after a renewal was sent nobody else can have it."""
+        self._valid_s = self._certain_s - terms.margin_s
+        self._name = terms.session_name
+        self._unanswered = 0
+        """Requests for a session that may have made one whose ID we do not know."""
+        self._end = math.inf
+        """Of the time for acquiring."""
         self._renewed = self._seen = self._renew_at = -math.inf
         """When the last successful renewal was sent, when the keys were last read, when the next renewal is due."""
         self._index = 0
@@ -95,8 +117,8 @@ class Hold(ABC):
 
     @property
     def deadline(self) -> float:
-        """When the session may end unless it is renewed, on the caller's clock."""
-        return self._renewed + self._terms.ttl_s
+        """When another may have it unless the session is renewed, on the caller's clock."""
+        return self._renewed + self._certain_s
 
     def _lose(self, why: str) -> None:
         self._lost = self._lost or why
@@ -104,48 +126,71 @@ class Hold(ABC):
     # --- acquiring -------------------------------------------------------------------------------------------------
 
     async def acquire(self) -> None:
-        """Return when it is held. Raises LockTimeout, LockConflict, and RequestFailed if Consul fails at first."""
-        timeout_s = self._terms.timeout_s
-        end = self._caller.now() + (math.inf if timeout_s is None else timeout_s)
+        """Return when it is held. Raises LockTimeout, LockConflict, and RequestFailed for what no waiting mends."""
+        terms = self._terms
+        self._end = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
+        if terms.marks_session:
+            self._name = f"{terms.session_name} ({os.urandom(8).hex()})"
         try:
-            limit_s = min(REQUEST_S, max(end - self._caller.now(), LATE_S))
-            self._is_ours(await self._look(self._caller, 0, limit_s))  # a conflict is told before a session is made
-            await self._open()
-            await self._wait(end)
+            await self._wait()
         except BaseException:
-            await self.give_up()
+            await shielded(self._caller, self.give_up(LATE_S))
             raise
         self._lost = ""
 
-    async def _wait(self, end: float) -> None:
+    async def _wait(self) -> None:
         caller, wait_s, errors = self._caller, 0.0, 0
         while True:
+            failure = None
             try:
-                await self._keep_session()
-                entries = await self._look(caller, min(wait_s, min(end, self._renew_at) - caller.now()))
-                is_ours = self._is_ours(entries)
-                wait_s = WAIT_S
-                if not is_ours and await self._try(entries):
-                    is_ours, wait_s = self._is_ours(await self._look(caller, 0)), DELAYED_S
-                if is_ours and await self._keep_session() and caller.now() < self._renewed + self._valid_s:
+                next_s = await self._attempt(wait_s)
+                if next_s is None:
                     return
-                errors = 0
+                wait_s, errors = next_s, 0
             except RequestFailed as error:
-                errors += 1
-                if not is_passing(error) or self._is_too_many(errors):
+                failure, errors = error, errors + 1
+                if not self._is_waited_out(error, errors):
                     raise
                 if errors == 1:
                     LOG.warning("the lock %s waits for Consul: %s", self.key, error)
                 wait_s, self._renew_at = 0, -math.inf  # the session may have ended
-                await caller.pause(max(min(DELAYED_S, end - caller.now()), 0))
-            if caller.now() >= end:
-                raise LockTimeout(f"the lock {self.key} could not be had within {self._terms.timeout_s:g} s")
+                await caller.pause(max(min(DELAYED_S, self._end - caller.now()), 0))
+            if caller.now() >= self._end:
+                text = f"the lock {self.key} could not be had within {self._terms.timeout_s:g} s"
+                kind = LockUnanswered if isinstance(failure, NoAnswer) else LockTimeout
+                raise kind(text if failure is None else f"{text}: {failure}") from failure
+
+    async def _attempt(self, wait_s: float) -> float | None:
+        """Look at the keys and try to take it. None when it is held, else how long the next look may wait."""
+        caller = self._caller
+        if not self.session:  # a conflict is told before a session is made
+            self._token(await self._look(caller, 0, self._limit_s()))
+            await self._open()
+        await self._keep_session()
+        wait_s = max(min(wait_s, min(self._end, self._renew_at) - caller.now()), 0)
+        entries = await self._look(caller, wait_s, self._limit_s(wait_s))
+        token, wait_s = self._token(entries), WAIT_S
+        if not token and await shielded(caller, self._try(entries), IN_FLIGHT_S):
+            token, wait_s = self._token(await self._look(caller, 0, self._limit_s())), DELAYED_S
+        if token and await self._keep_session() and caller.now() < self._renewed + self._valid_s:
+            self.fencing_token = token
+            return None
+        return wait_s
+
+    def _limit_s(self, after_s: float = 0.0) -> float:
+        """The time-out of a request while acquiring; of a blocking query, what comes on top of its wait."""
+        return min(REQUEST_S, max(self._end - self._caller.now() - after_s, LATE_S))
+
+    def _is_waited_out(self, error: RequestFailed, errors: int) -> bool:
+        if not is_passing(error) or isinstance(error, PermissionDenied):
+            return False
+        return self._terms.errors_max is None or (bool(self.session) and not self._is_too_many(errors))
 
     async def _keep_session(self) -> bool:
         """Renew the session if that is due. False when it had ended, and there is a new one."""
         if self._caller.now() < self._renew_at:
             return True
-        if await self._renew(self._caller, REQUEST_S):
+        if await self._renew(self._caller, self._limit_s()):
             return True
         await self._open()
         return False
@@ -153,12 +198,19 @@ class Hold(ABC):
     async def _open(self) -> None:
         ttl_s, sent = self._terms.ttl_s, self._caller.now()
         body = {
-            "Name": self._terms.session_name, "TTL": duration_text(ttl_s), "Behavior": self.behavior, "NodeChecks": [],
+            "Name": self._name, "TTL": duration_text(ttl_s), "NodeChecks": [],
+            "Behavior": "delete" if self._terms.deletes_key else self.behavior,
             "LockDelay": duration_text(min(max(ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)),
         }  # fmt: skip
-        create = writing("PUT", "/v1/session/create", id_of, {"timeout": REQUEST_S}, body)
-        self.session, self._index = await self._caller.perform(create), 0
-        self._count_from(sent)
+        call = writing("PUT", "/v1/session/create", id_of, {"timeout": self._limit_s()}, body)
+
+        async def create() -> None:
+            self._unanswered += 1
+            self.session, self._index = await self._caller.perform(call), 0
+            self._unanswered -= 1
+            self._count_from(sent)
+
+        await shielded(self._caller, create(), IN_FLIGHT_S)
 
     async def _renew(self, caller: Caller, limit_s: float) -> bool:
         """False when the session has ended."""
@@ -173,7 +225,7 @@ class Hold(ABC):
     def _count_from(self, sent: float) -> None:
         self._renewed, self._renew_at = sent, sent + self._valid_s / RENEWALS
 
-    async def _look(self, caller: Caller, wait_s: float, late_s: float = REQUEST_S) -> list[Entry]:
+    async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
         """The keys, after at most `wait_s` without a change since the last look."""
         call, index, self._index = self._read(), self._index, 0
         wait_s = min(wait_s, WAIT_S) if index and wait_s > 0 else 0
@@ -214,46 +266,68 @@ class Hold(ABC):
                 self._lose("its session has ended")
                 return
         entries = await self._look(caller, self._renew_at - caller.now(), LATE_S)
-        token = self.fencing_token
-        if not self._is_ours(entries):
+        if not self._token(entries):
             self._lose(self._why_not(entries))
-        self.fencing_token = token
 
     # --- releasing -------------------------------------------------------------------------------------------------
 
-    async def release(self) -> None:
-        """Let others have it, and end the session. The holder must have stopped. Raises ConsulError."""
+    async def release(self, limit_s: float = GOODBYE_S) -> None:
+        """Let others have it, and end the session. The holder must have stopped. Raises ConsulError.
+
+        `limit_s` is for each request. None follows one that timed out.
+        """
         self._lose("it has been released")
         if not self.session:
             return
-        destroy = command("PUT", f"/v1/session/destroy/{escaped(self.session)}", {"timeout": GOODBYE_S})
         try:
-            await self._let_go({"timeout": GOODBYE_S})
+            await self._let_go(limit_s)
         except ConsulError as error:
             if not isinstance(error, RequestTimeout):
-                await self._caller.perform(destroy)
+                await self._destroy(self.session, limit_s)
             raise
         else:
-            await self._caller.perform(destroy)
+            await self._destroy(self.session, limit_s)
         finally:
             self.session = ""
 
-    async def give_up(self) -> None:
-        """`release`, where a failure is only logged: the end of the TTL releases it too."""
+    async def give_up(self, limit_s: float = GOODBYE_S) -> None:
+        """`release`, and remove what else it has made. A failure is only logged: the end of the TTL releases it too."""
+        had_session = bool(self.session)
         try:
-            await self.release()
+            await self.release(limit_s)
+            if had_session and self._terms.deletes_key:
+                await self.clean_up(limit_s)
+            if self._unanswered and self._terms.marks_session:
+                await self._destroy_strays(limit_s)
         except ConsulError as error:
-            LOG.warning("the lock %s could not be released: %r", self.key, error)
+            if had_session:
+                LOG.warning("the lock %s could not be released: %r", self.key, error)
+            else:
+                LOG.info("a session for the lock %s may be left until its TTL ends: %r", self.key, error)
 
-    async def clean_up(self) -> bool:
+    async def _destroy(self, session: str, limit_s: float) -> None:
+        destroy = command("PUT", f"/v1/session/destroy/{escaped(session)}", {"timeout": limit_s})
+        await perform_idempotent(self._caller, destroy)
+
+    async def _destroy_strays(self, limit_s: float) -> None:
+        """End the sessions whose IDs were lost on the way. They hold nothing."""
+
+        def strays(rows: list[dict[str, str]] | None) -> list[str]:
+            return [row["ID"] for row in rows or () if row["Name"] == self._name]
+
+        listing = reading("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
+        for session in await self._caller.perform(listing):
+            await self._destroy(session, limit_s)
+        self._unanswered = 0
+
+    async def clean_up(self, limit_s: float = GOODBYE_S) -> bool:
         """Delete the key unless somebody holds it; False if so. Raises ConsulError."""
-        entries = await self._look(self._caller, 0)
-        entry = self._own_key(entries)
+        entry = self._own_key(await self._look(self._caller, 0, limit_s))
         if entry is None:
             return True
         if not self._is_unused(entry):
             return False
-        return await self._caller.perform(delete_key(self.key, entry.index, {"timeout": GOODBYE_S}))
+        return await perform_idempotent(self._caller, delete_key(self.key, entry.index, {"timeout": limit_s}))
 
     def _own_key(self, entries: list[Entry]) -> Entry | None:
         """Raises LockConflict: taking it would overwrite the value."""
@@ -271,8 +345,8 @@ class Hold(ABC):
         """The consistent read of its keys."""
 
     @abstractmethod
-    def _is_ours(self, entries: list[Entry]) -> bool:
-        """Whether the session holds it; then `fencing_token` is set. Raises LockConflict."""
+    def _token(self, entries: list[Entry]) -> int:
+        """The fencing token if the session holds it, else 0. Raises LockConflict."""
 
     @abstractmethod
     def _why_not(self, entries: list[Entry]) -> str:
@@ -287,7 +361,7 @@ class Hold(ABC):
         """Try to take it. False when only a change of the keys can make that worthwhile."""
 
     @abstractmethod
-    async def _let_go(self, options: Options) -> None:
+    async def _let_go(self, limit_s: float) -> None:
         """Give it back, if the session has it."""
 
 
@@ -300,12 +374,9 @@ class LockHold(Hold):
     def _read(self) -> Call[list[Entry]]:
         return reading(KV_PATH + escaped(self.key), many(Entry), {"consistent": True}, accepted=MISSING)
 
-    def _is_ours(self, entries: list[Entry]) -> bool:
+    def _token(self, entries: list[Entry]) -> int:
         entry = self._own_key(entries)
-        if entry is None or not entry.session or entry.session != self.session:
-            return False
-        self.fencing_token = entry.index
-        return True
+        return entry.index if entry is not None and entry.session and entry.session == self.session else 0
 
     def _why_not(self, entries: list[Entry]) -> str:
         return "another holds it" if any(entry.session for entry in entries) else "it was released or deleted"
@@ -316,98 +387,10 @@ class LockHold(Hold):
     async def _try(self, entries: list[Entry]) -> bool:
         if any(entry.session for entry in entries):
             return False
-        options: Options = {"timeout": REQUEST_S}
+        options: Options = {"timeout": self._limit_s()}
         await self._caller.perform(write_key(self.key, self._value, self.flags, options, acquire=self.session))
         return True
 
-    async def _let_go(self, options: Options) -> None:
-        await self._caller.perform(write_key(self.key, self._value, self.flags, options, release=self.session))
-
-
-class SemaphoreHold(Hold):
-    """Up to `limit` holders."""
-
-    behavior = "delete"
-    flags = SEMAPHORE_FLAGS
-
-    def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, terms: Terms) -> None:
-        if not isinstance(limit, int) or limit < 1:
-            raise ValueError(f"the limit of a semaphore is a number above 0: {limit!r}")
-        self._prefix = f"{prefix.rstrip('/')}/".lstrip("/")
-        self._limit = limit
-        super().__init__(caller, self._prefix + SEMAPHORE_KEY, value, terms)
-
-    def _read(self) -> Call[list[Entry]]:
-        return read_tree(self._prefix, {"consistent": True})
-
-    def _holders(self, entry: Entry | None) -> list[str]:
-        """The sessions in the list. Raises LockConflict."""
-        if entry is None:
-            return []
-        try:
-            stored = json.loads(entry.value)
-            limit, holders = int(stored["Limit"]), [str(holder) for holder in stored.get("Holders") or ()]
-        except (ValueError, TypeError, KeyError) as error:
-            raise LockConflict(f"failed to decode lock: {error}") from None
-        if limit != self._limit:
-            raise LockConflict(f"semaphore limit conflict (lock: {limit}, local: {self._limit})")
-        return holders
-
-    def _contender(self, entries: list[Entry]) -> Entry | None:
-        key = self._prefix + self.session
-        return next((entry for entry in entries if entry.key == key and entry.session == self.session), None)
-
-    def _is_ours(self, entries: list[Entry]) -> bool:
-        contender = self._contender(entries)
-        if self.session not in self._holders(self._own_key(entries)) or contender is None:
-            return False
-        self.fencing_token = contender.index
-        return True
-
-    def _why_not(self, entries: list[Entry]) -> str:
-        return "it was taken off the list of holders" if self._contender(entries) else "its key was deleted"
-
-    def _is_unused(self, entry: Entry) -> bool:
-        return not self._holders(entry)
-
-    async def _try(self, entries: list[Entry]) -> bool:
-        options: Options = {"timeout": REQUEST_S}
-        if self._contender(entries) is None and not await self._claim(self.session, options):
-            return True
-        for _ in range(CONFLICTS_MAX):
-            entry, alive = self._own_key(entries), {entry.session for entry in entries}
-            listed = [holder for holder in self._holders(entry) if holder != self.session]
-            holders = [holder for holder in listed if holder in alive or not await self._has_stopped(holder, options)]
-            if len(holders) >= self._limit:
-                return not alive.issuperset(holders)
-            if await self._write(entry, [*holders, self.session], options):
-                await self._claim(self.session, options)  # its index becomes the fencing token
-                break
-            entries = await self._look(self._caller, 0)
-        return True
-
-    async def _claim(self, name: str, options: Options) -> bool:
-        call = write_key(self._prefix + name, self._value, self.flags, options, acquire=self.session)
-        return await self._caller.perform(call)
-
-    async def _has_stopped(self, holder: str, options: Options) -> bool:
-        """Whether a holder whose session has ended has had the time to stop: the lock delay of its key is over."""
-        return await self._claim(holder, options) and await self._remove(holder, options)
-
-    async def _remove(self, name: str, options: Options) -> bool:
-        return await self._caller.perform(delete_key(self._prefix + name, None, options))
-
-    async def _write(self, entry: Entry | None, holders: list[str], options: Options) -> bool:
-        value = json.dumps({"Limit": self._limit, "Holders": dict.fromkeys(holders, True)})
-        return await self._caller.perform(
-            write_key(self.key, value, self.flags, options, cas=entry.index if entry else 0)
-        )
-
-    async def _let_go(self, options: Options) -> None:
-        for _ in range(CONFLICTS_MAX):  # else it stays on the list until others find that its session has ended
-            entry = self._own_key(await self._look(self._caller, 0, GOODBYE_S))
-            holders = self._holders(entry)
-            others = [holder for holder in holders if holder != self.session]
-            if others == holders or await self._write(entry, others, options):
-                break
-        await self._remove(self.session, options)
+    async def _let_go(self, limit_s: float) -> None:
+        call = write_key(self.key, self._value, self.flags, {"timeout": limit_s}, release=self.session)
+        await perform_idempotent(self._caller, call)

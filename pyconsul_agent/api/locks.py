@@ -3,29 +3,43 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import inspect
+import math
 import os
+import sys
 import threading
+from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from pyconsul_agent.api.caller import Background, BlockingCaller, Caller, finish
+from pyconsul_agent.api.caller import LOG, Background, BlockingCaller, Caller, finish
+from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.holds import Hold
-from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
+from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
+from pyconsul_agent.api.shielding import shielded
+from pyconsul_agent.env.timeouts import sleep
 
-TICK_S = 0.1
-"""Between looks at the clock. No timer would count the time for which the machine was suspended."""
 JOIN_S = 1.0
+OnLost = Callable[[], object]
 
 
 class _Lock:
     """What both forms share."""
 
-    def __init__(self, caller: Caller, hold: Hold) -> None:
+    def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
+        if on_lost is not None and (not callable(on_lost) or inspect.iscoroutinefunction(on_lost)):
+            raise TypeError(f"on_lost is a plain function without arguments, such as `event.set`: {on_lost!r}")
         self.key = hold.key
         self._caller = caller
-        self._hold = hold
+        self._hold = self._unused = hold
+        """Each acquisition has a copy, so that a late answer to an earlier one changes nothing."""
+        self._interrupt = interrupt
+        self._on_lost = on_lost
         self._in_use = threading.Lock()
+        self._reported = threading.Lock()
+        """Taken by whoever reports the loss, or by the release of a lock that was not lost."""
         self._pid = 0
 
     def __repr__(self) -> str:
@@ -50,22 +64,38 @@ class _Lock:
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError(f"the lock {self.key} is in use: each task or thread needs its own `consul.lock(...)`")
         try:
+            self._hold, self._reported = copy.copy(self._unused), threading.Lock()
             await self._hold.acquire()
         except BaseException:
             self._in_use.release()
             raise
         self._pid = os.getpid()
 
+    async def _wait_lost(self, timeout: Duration | None) -> bool:
+        hold, end = self._hold, self._caller.now() + (math.inf if timeout is None else seconds_of(timeout))
+        while self.held and self._hold is hold:
+            left_s = end - self._caller.now()
+            if left_s <= 0:
+                return False
+            await self._caller.pause(min(left_s, TICK_S))
+        return True
+
+    def _report(self, lost: str, reported: threading.Lock) -> None:
+        """Log the loss and call `on_lost`, once for an acquisition. After a call with "" nothing is reported."""
+        if not reported.acquire(blocking=False) or not lost:
+            return
+        LOG.warning("the lock %s was lost: %s", self.key, lost)
+        try:
+            if self._on_lost is not None:
+                self._on_lost()
+        except Exception:  # the block must be stopped and the session ended all the same
+            LOG.exception("on_lost of the lock %s has failed", self.key)
+
     def _check_acquired(self) -> None:
         if not self._pid:
             raise RuntimeError(f"the lock {self.key} has not been acquired")
 
-    async def _release(self, lost: str) -> None:
-        try:
-            await self._hold.give_up()
-        finally:
-            self._pid = 0
-            self._in_use.release()
+    def _raise_if(self, lost: str) -> None:
         if lost:
             raise LockLost(f"the lock {self.key} was lost: {lost}") from None
 
@@ -73,139 +103,183 @@ class _Lock:
 class Lock(_Lock):
     """`async with consul.lock("service/jobs/leader"): ...`. Waits until the lock is ours.
 
-    When it is lost inside the block, the block is cancelled, and LockLost raised at its end.
+    When it is lost inside the block, the block is cancelled unless `interrupt` is False, and LockLost raised at its
+    end.
     """
 
-    _block: Timeout | None = None
+    _block: TaskBlock | None = None
     _tasks: tuple[asyncio.Task[None], ...] = ()
 
     async def acquire(self) -> None:
-        """Wait until it is ours. Without `async with` nothing is cancelled at a loss: look at `held`."""
+        """Wait until it is ours. Without `async with` nothing is cancelled at a loss: see `held` and `wait_lost`."""
         await self._acquire()
-        self._tasks = (asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}"),)
+        keeper = asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}")
+        self._tasks = (keeper, asyncio.create_task(self._guard(keeper), name=f"lock {self.key}: guard"))
 
     async def release(self) -> None:
-        """Let others have it. Raises LockLost if it was lost before."""
+        """Let others have it, also when the caller is cancelled. Raises LockLost if it was lost before."""
         self._check_acquired()
-        await self._end(self._hold.lost)
+        self._raise_if(await self._end())
+
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until it is not held any more: True. False when it still is after `timeout`."""
+        return await self._wait_lost(timeout)
 
     async def __aenter__(self) -> Self:
+        block = TaskBlock(sys._getframe().f_back) if self._interrupt else None
         await self.acquire()
-        self._block = timeout(None)
-        await self._block.__aenter__()
-        self._tasks += (asyncio.create_task(self._guard(self._block), name=f"lock {self.key}: guard"),)
+        self._block = block
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         block, self._block = self._block, None
-        assert block is not None, "entered"
-        is_told = kind is None
-        try:
-            await block.__aexit__(kind, error, trace)
-        except TimeoutError:
-            is_told = True
-        finally:
-            await self._end(self._hold.lost if is_told else "")
+        is_stopped = block is not None and block.leave(kind)
+        lost = await self._end()
+        self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
-    async def _guard(self, block: Timeout) -> None:
+    async def _guard(self, keeper: asyncio.Task[None]) -> None:
         while not self._hold.lost:
-            if self._tasks[0].done():
+            if keeper.done():
                 await sleep(TICK_S)
             else:
-                await asyncio.wait(self._tasks[:1], timeout=TICK_S)
-        block.reschedule(asyncio.get_running_loop().time())
+                await asyncio.wait([keeper], timeout=TICK_S)
+        self._report(self._hold.lost, self._reported)
+        while self._block is not None:
+            await sleep(self._block.stop())
 
-    async def _end(self, lost: str) -> None:
-        tasks, self._tasks = self._tasks, ()
+    async def _end(self) -> str:
+        """Release it, unless that has been done. Why it was lost before, if it was."""
+        tasks, self._tasks, lost = self._tasks, (), self._hold.lost
+        if not tasks:
+            return ""
         for task in tasks:
             task.cancel()
+
+        async def release() -> None:
+            await asyncio.wait(tasks)
+            await self._hold.give_up()
+
+        self._pid = 0
         try:
-            await asyncio.gather(*tasks, return_exceptions=True)
+            self._report(lost, self._reported)
+            await shielded(self._caller, release())
         finally:
-            await self._release(lost)
-
-
-class LockInterrupt(BaseException):
-    """Raised in the thread that has lost its lock. It passes `except Exception`; `with` makes it LockLost."""
+            self._in_use.release()
+        return lost
 
 
 class BlockingLock(_Lock):
     """`with consul.lock("service/jobs/leader"): ...`. Waits until the lock is ours; threads renew and watch it.
 
-    When it is lost inside the block, the block is interrupted as by Ctrl-C, and LockLost raised at its end. A system
-    call that blocks is not cut short: the interrupt comes before the next Python statement.
+    When it is lost inside the block, the block is interrupted as by Ctrl-C unless `interrupt` is False, and LockLost
+    raised at its end. A system call that blocks is not cut short: the interrupt comes when it returns.
     """
 
-    def __init__(self, caller: Caller, hold: Hold) -> None:
-        super().__init__(caller, hold)
-        self._threads: list[Background] = []
-        self._holder: int | None = None
-        """The thread to interrupt."""
-        self._switching = threading.Lock()
+    def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
+        super().__init__(caller, hold, interrupt=interrupt, on_lost=on_lost)
+        self._block: ThreadBlock | None = None
+        self._keeper: Background | None = None
+        self._guard: _Guard | None = None
+        self._ending = threading.Lock()
+        """`on_lost` may release it while its holder does."""
 
     def acquire(self) -> None:
-        """Wait until it is ours. Without `with` nothing is interrupted at a loss: look at `held`."""
-        finish(self._acquire())
-        self._start(f"lock {self.key}", is_guard=False)
+        """Wait until it is ours. Without `with` nothing is interrupted at a loss: see `held` and `wait_lost`."""
+        self._begin(None)
 
+    @uninterrupted
     def release(self) -> None:
         """Let others have it. Raises LockLost if it was lost before. In a forked child it does nothing."""
         self._check_acquired()
-        self._end(self._hold.lost)
+        self._raise_if(self._end())
+
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until it is not held any more: True. False when it still is after `timeout`."""
+        return finish(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:
-        self.acquire()
-        self._holder = threading.get_ident()
-        self._start(f"lock {self.key}: guard", is_guard=True)
+        self._begin(ThreadBlock(sys._getframe().f_back) if self._interrupt else None)
         return self
 
+    @uninterrupted
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if self._pid == os.getpid():
-                self._disarm()
-        except LockInterrupt:  # it was on its way when the block ended
-            kind = LockInterrupt
-        lost = self._hold.lost
-        self._end(lost if kind in (None, LockInterrupt) else "")
+            is_stopped = self._leave_block(kind)
+        except LockInterrupt as late:  # it was on its way when the block ended
+            is_stopped = self._leave_block(type(late))
+            if not is_stopped:
+                raise
+        finally:
+            lost = self._end()
+        self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
-    def _start(self, name: str, *, is_guard: bool) -> None:
+    def _begin(self, block: ThreadBlock | None) -> None:
         assert isinstance(self._caller, BlockingCaller), "made by a blocking client"
+        finish(self._acquire())
         try:
-            self._threads.append(Background(name, self._caller, self._guard if is_guard else self._hold.keep))
+            hold, reported, self._block = self._hold, self._reported, block
+            self._keeper = Background(f"lock {self.key}", self._caller, hold.keep)
+            self._guard = _Guard(hold, block, lambda: self._report(hold.lost, reported))
+            self._guard.start()
         except BaseException:
-            self._end("")
+            self._end()
             raise
 
-    async def _guard(self, caller: Caller) -> None:
-        while not self._hold.lost:
-            await caller.pause(TICK_S)
-        with self._switching:
-            holder, self._holder = self._holder, None
-            if holder is not None:
-                _interrupt(holder)
+    def _leave_block(self, kind: type[BaseException] | None) -> bool:
+        return self._block is not None and self._pid == os.getpid() and self._block.leave(kind)
 
-    def _disarm(self) -> None:
-        with self._switching:
-            self._holder = None
-
-    def _end(self, lost: str) -> None:
+    @uninterrupted
+    def _end(self) -> str:
+        """Release it, unless that has been done or this is a forked child. Why it was lost before, if it was."""
         if self._pid != os.getpid():
-            return
-        threads, self._threads, self._holder = self._threads, [], None
-        for thread in threads:
-            thread.stop()
+            return ""
+        self._leave_block(None)
+        with self._ending:
+            if not self._pid:
+                return ""
+            keeper, guard, lost = self._keeper, self._guard, self._hold.lost
+            self._pid, self._keeper, self._guard, self._block = 0, None, None, None
         try:
-            finish(self._release(lost))
+            for thread in filter(None, (keeper, guard)):
+                thread.stop()
+            self._report(lost, self._reported)
+            finish(self._hold.give_up())
         finally:
-            for thread in threads:
-                thread.stop(JOIN_S)  # the release has answered its blocking query
+            self._in_use.release()
+            for thread in filter(None, (keeper, guard)):
+                thread.stop(JOIN_S)  # the release has answered the blocking query
+        return lost
 
 
-def _interrupt(thread: int) -> None:
-    import ctypes
+class _Guard:
+    """The thread that waits for the loss of a blocking lock, reports it, and stops its block."""
 
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(LockInterrupt))
+    def __init__(self, hold: Hold, block: ThreadBlock | None, report: Callable[[], None]) -> None:
+        self._hold = hold
+        self._block = block
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"lock {hold.key}: guard", daemon=True)
+        self._reporter = threading.Thread(target=report, name=f"lock {hold.key}: on_lost", daemon=True)
+        """Of its own, so that a slow `on_lost` does not hold up the interrupt."""
+        self.start = self._thread.start
+
+    def stop(self, wait_s: float = 0.0) -> None:
+        """End it, and wait so long for each thread. `on_lost` may call this."""
+        self._stopped.set()
+        for thread in (self._thread, self._reporter):
+            if thread.is_alive() and thread is not threading.current_thread():
+                thread.join(wait_s)
+
+    def _run(self) -> None:
+        while not self._hold.lost:
+            if self._stopped.wait(TICK_S):
+                return
+        if self._stopped.is_set():  # not lost, but released
+            return
+        self._reporter.start()
+        while self._block is not None and not self._stopped.wait(self._block.stop()):
+            pass

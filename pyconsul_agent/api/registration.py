@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
 from pyconsul_agent.api.agent import AGENT, check_update, removal
@@ -13,8 +14,11 @@ from pyconsul_agent.api.caller import LOG, Background, BlockingCaller, Caller, f
 from pyconsul_agent.api.calls import command, escaped
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import APIError, RequestFailed
-from pyconsul_agent.api.health import Status, checked_status
+from pyconsul_agent.api.errors import APIError, NotFound, RequestFailed
+from pyconsul_agent.api.health import Status
+from pyconsul_agent.api.interrupts import uninterrupted
+from pyconsul_agent.api.shared_status import SharedStatus
+from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -23,6 +27,8 @@ if TYPE_CHECKING:
 RENEWALS = 3
 """In each TTL."""
 GOODBYE_S = 5.0
+UPDATES_MAX = 5
+"""In a row, each because the status has changed while the one before was on its way."""
 FORGOTTEN_AFTER = "10m"
 """An instance whose program died without a word is critical after its TTL, and gone after this; Consul takes no less
 than a minute."""
@@ -38,12 +44,14 @@ class _Registered:
         self._definition = definition
         self._check = Check.ttl(ttl, id=f"service:{self.id}", name="alive", deregister_after=FORGOTTEN_AFTER).definition
         self._interval_s = seconds_of(ttl) / RENEWALS
-        self._health: tuple[Status, str] = ("passing", "")
+        self._status = SharedStatus()
         self._workers: Workers | None = None
         self._is_withdrawn = False
+        self._pid = 0
+        """Of the process that keeps the entry; 0 outside of the block."""
 
     def __repr__(self) -> str:
-        return f"<Registration {self.id!r} {self._health[0]}>"
+        return f"<Registration {self.id!r} {self._status.get()[0]}>"
 
     def share(self, workers: Workers) -> None:
         """For `WebService`, before entering: the entry stays while another of these workers has it."""
@@ -54,30 +62,54 @@ class _Registered:
         self._is_withdrawn = True
         finish(self._deregister(caller, timeout_s))
 
+    @property
+    def _is_kept(self) -> bool:
+        return bool(self._pid) and not self._is_withdrawn
+
     async def _enter(self) -> None:
-        if self._workers is None:
-            await self._register(self._caller)
-            return
-        await self._workers.join(self._caller)
+        if self._pid:
+            raise RuntimeError(f"{self.id} is registered already")
+        self._pid = os.getpid()
         try:
-            await self._register(self._caller)
-        except BaseException:
-            with self._workers.leaving():
+            if self._workers is not None and await self._workers.join(self._caller):
+                self._status.move_to(self._workers)
+            await shielded(self._caller, self._register(self._caller), IN_FLIGHT_S)
+        except APIError:  # refused: an entry with this ID is not ours
+            self._pid = 0
+            with self._leaving():
                 raise
+        except BaseException:  # it may have been made
+            self._pid = 0
+            await shielded(self._caller, self._deregister(self._caller, IN_FLIGHT_S, logging.INFO))
+            raise
 
     async def _register(self, caller: Caller, timeout_s: float | None = None) -> None:
-        if self._is_withdrawn:  # a renewal was on its way
-            return
-        body = {**self._definition, "Check": {**self._check, "Status": self._health[0]}}
+        body = {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
         await caller.perform(command("PUT", f"{AGENT}/service/register", {"timeout": timeout_s}, body))
 
     async def _renew(self, caller: Caller, timeout_s: float | None = None) -> None:
-        if self._is_withdrawn:
+        """Send the status; again if another was set meanwhile, whose own update this one may have overtaken."""
+        for _ in range(UPDATES_MAX):
+            if not self._is_kept:
+                return
+            status = self._status.get()
+            update = check_update(self._check["CheckID"], *status, {"timeout": timeout_s})
+            try:
+                await perform_idempotent(caller, update)
+            except APIError as error:  # an agent that has restarted without its data knows no such check
+                if self._pid in (0, os.getpid()):
+                    await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
+                elif not isinstance(error, NotFound):  # a forked child cannot know whether its parent has removed it
+                    raise
+            if self._status.get() == status:
+                return
+
+    async def _register_again(self, caller: Caller, timeout_s: float | None) -> None:
+        if not self._is_kept:
             return
-        try:
-            await caller.perform(check_update(self._check["CheckID"], *self._health, {"timeout": timeout_s}))
-        except APIError:  # an agent that has restarted without its data knows no such check
-            await self._register(caller, timeout_s)
+        await self._register(caller, timeout_s)
+        if not self._is_kept:  # the removal may have come first
+            await self._deregister(self._caller)
 
     async def _keep(self, caller: Caller) -> None:
         while True:
@@ -89,18 +121,20 @@ class _Registered:
                 if isinstance(caller, BlockingCaller) and not isinstance(error, RequestFailed):
                     return  # the client has been closed, and no loop ends this thread
 
-    async def _set_status(self, status: Status, output: str, *, is_entered: bool) -> None:
-        self._health = (checked_status(status), output)
-        if is_entered:  # else renewing would register it, and nobody would keep it
-            await self._renew(self._caller)
+    async def _set_status(self, status: Status, output: str) -> None:
+        self._status.set(status, output)
+        await self._renew(self._caller)
 
-    async def _deregister(self, caller: Caller, timeout_s: float = GOODBYE_S) -> None:
+    async def _deregister(self, caller: Caller, timeout_s: float = GOODBYE_S, level: int = logging.WARNING) -> None:
         try:
-            with nullcontext(True) if self._workers is None else self._workers.leaving() as is_last:
+            with self._leaving() as is_last:
                 if is_last:
-                    await caller.perform(removal("service", self.id, {"timeout": timeout_s}))
+                    await perform_idempotent(caller, removal("service", self.id, {"timeout": timeout_s}))
         except ConsulError as failure:  # its TTL will tell
-            LOG.warning("%s could not be deregistered: %r", self.id, failure)
+            LOG.log(level, "%s could not be deregistered: %r", self.id, failure)
+
+    def _leaving(self) -> AbstractContextManager[bool]:
+        return nullcontext(True) if self._workers is None else self._workers.leaving()
 
 
 class Registration(_Registered):
@@ -109,8 +143,6 @@ class Registration(_Registered):
     _task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        if self._task is not None:
-            raise RuntimeError(f"{self.id} is registered already")
         await self._enter()
         self._task = asyncio.create_task(self._keep(self._caller), name=f"registration of {self.id}")
         return self
@@ -118,36 +150,43 @@ class Registration(_Registered):
     async def __aexit__(self, *_: object) -> None:
         task, self._task = self._task, None
         assert task is not None, "entered"
+        self._pid = 0
         task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-        await self._deregister(self._caller)
+
+        async def leave() -> None:
+            await asyncio.wait([task])
+            await self._deregister(self._caller)
+
+        await shielded(self._caller, leave())
 
     async def set_status(self, status: Status, output: str = "") -> None:
-        """Say how the program does, until it says otherwise."""
-        await self._set_status(status, output, is_entered=self._task is not None)
+        """Say how the program does, until it or another of its workers says otherwise."""
+        await self._set_status(status, output)
 
 
 class BlockingRegistration(_Registered):
     """`with consul.registered("web", port=80): ...`. A thread renews it. A forked child leaves it to its parent."""
 
     _thread: Background | None = None
-    _pid = 0
 
     def __enter__(self) -> Self:
-        if self._thread is not None:
-            raise RuntimeError(f"{self.id} is registered already")
         assert isinstance(self._caller, BlockingCaller), "made by a blocking client"
         finish(self._enter())
-        self._thread, self._pid = Background(f"registration of {self.id}", self._caller, self._keep), os.getpid()
+        try:
+            self._thread = Background(f"registration of {self.id}", self._caller, self._keep)
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
+    @uninterrupted
     def __exit__(self, *_: object) -> None:
-        thread, self._thread = self._thread, None
-        assert thread is not None, "entered"
-        if self._pid == os.getpid():
-            thread.stop(GOODBYE_S)  # a renewal on its way would register it again
+        thread, pid, self._thread, self._pid = self._thread, self._pid, None, 0
+        if pid == os.getpid():
+            if thread is not None:
+                thread.stop(GOODBYE_S)  # a renewal on its way would register it again
             finish(self._deregister(self._caller))
 
     def set_status(self, status: Status, output: str = "") -> None:
-        """Say how the program does, until it says otherwise."""
-        finish(self._set_status(status, output, is_entered=self._thread is not None))
+        """Say how the program does, until it or another of its workers says otherwise."""
+        finish(self._set_status(status, output))

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing
+import ssl
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from typing import TYPE_CHECKING, Any, Generic
 
 from pyconsul_agent.api import blocking
-from pyconsul_agent.api.caller import BlockingCaller
+from pyconsul_agent.api.caller import LOG, BlockingCaller
+from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
@@ -35,6 +39,7 @@ ASGI = Callable[[Any, Any, Any], Awaitable[None]]
 
 WITHDRAWAL_S = 2.0
 """So long the stop signal is held up for an agent that does not answer."""
+_REPLACING = threading.Lock()
 
 
 class WebService(Generic[C, R]):
@@ -55,32 +60,65 @@ class WebService(Generic[C, R]):
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         ttl: Duration = 15.0,
+        connect: bool = False,
+        checks: Sequence[Check] = (),
         url: str = "",
         token: str = "",
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         self.name = name
-        self._url, self._token = url, token
+        self._url, self._token, self._tls = url, token, tls
         self._definition: dict[str, Any] = {
-            "port": port, "address": address, "id": id, "tags": tags, "meta": meta, "ttl": ttl,
+            "port": port, "address": address, "id": id, "tags": tags, "meta": meta, "ttl": ttl, "connect": connect,
+            "checks": checks,
         }  # fmt: skip
         self._running: tuple[Any, Any] | None = None
         self._under_wsgi: tuple[Any, Any] | None = None
+        self._unstarted: tuple[Connection, blocking.Consul] | None = None
+        self._open = ExitStack()
+        """What `close` ends."""
 
     @property
     def consul(self) -> C:
-        """The client for handlers, under WSGI a `sync.Consul`. Raises ConsulError before the application's start."""
-        return self._started()[0]
+        """The client for handlers, under WSGI a `sync.Consul`.
+
+        Before a start, as under a test client or in a management command, it is a `sync.Consul` for the Consul that
+        the environment names now. In an event loop that raises ConsulError.
+        """
+        started = self._running or self._under_wsgi
+        consul: Any = self._client_without_start() if started is None else started[0]
+        found: C = consul
+        return found
 
     @property
     def registration(self) -> R:
-        """For `set_status`. Raises ConsulError while the application does not run."""
-        return self._started()[1]
-
-    def _started(self) -> tuple[C, R]:
+        """For `set_status`. Before a start it stands for no entry, and a warning says so; see `consul`."""
         started = self._running or self._under_wsgi
+        registration: Any
         if started is None:
+            registration = self._client_without_start().registered(self.name, **self._definition)
+            LOG.warning("%s has not been started: it has no entry in the catalog that could take a status", self.name)
+        else:
+            registration = started[1]
+        found: R = registration
+        return found
+
+    def _client_without_start(self) -> blocking.Consul:
+        if _is_in_event_loop():
             raise ConsulError(f"{self.name} has not been started by `lifespan`, `cleanup_ctx`, `asgi` or `wsgi`")
-        return started
+        connection, known = self._connection(), self._unstarted
+        if known is None or (known[0].url, known[0].headers) != (connection.url, connection.headers):
+            with _REPLACING:
+                if self._unstarted is known:
+                    self._close_unstarted()
+                    self._unstarted = (connection, blocking.Consul.of(connection))
+                    self._close_at_exit()
+                known = self._unstarted
+        assert known is not None, "made by this thread or another"
+        return known[1]
+
+    def _connection(self) -> Connection:
+        return from_environment(os.environ, self._url, self._token, self._tls)
 
     @asynccontextmanager
     async def lifespan(self, application: object = None) -> AsyncIterator[None]:
@@ -89,7 +127,7 @@ class WebService(Generic[C, R]):
 
         if self._running is not None:
             raise ConsulError(f"{self.name} has been started already")
-        connection = from_environment(os.environ, self._url, self._token)
+        connection = self._connection()
         async with Consul.of(connection) as consul:
             registration = consul.registered(self.name, **self._definition)
             registration.share(Workers(connection.url, registration.id))
@@ -127,18 +165,57 @@ class WebService(Generic[C, R]):
 
     def wsgi(self, application: T) -> T:
         """For Django's `wsgi.py`, and Flask: register now, renew from a thread, deregister at the stop."""
-        connection = from_environment(os.environ, self._url, self._token)
-        with ExitStack() as stack:
-            consul = stack.enter_context(blocking.Consul.of(connection))
-            registration = consul.registered(self.name, **self._definition)
-            registration.share(Workers(connection.url, registration.id))
-            stack.enter_context(registration)
-            signals = stack.enter_context(_withdrawal(connection, registration))
-            atexit.register(stack.pop_all().close)
+        consul, registration, signals = self._open.enter_context(self._registered())
+        self._close_at_exit()
         if hasattr(os, "register_at_fork"):  # a master that preloads sets its handlers between now and its first fork
             os.register_at_fork(after_in_parent=signals.install)
         self._under_wsgi = (consul, registration)
         return application
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """`lifespan` without asyncio, for tests with Django's or Flask's client: `with service.running()`."""
+        if self._running is not None:
+            raise ConsulError(f"{self.name} has been started already")
+        with self._registered() as (consul, registration, _):
+            self._running = (consul, registration)
+            try:
+                yield
+            finally:
+                self._running = None
+
+    def close(self) -> None:
+        """End now what `wsgi` has started, and close its clients. Else the exit of the program does. Idempotent."""
+        atexit.unregister(self.close)
+        self._under_wsgi = None
+        self._close_unstarted()
+        self._open.close()
+
+    def _close_at_exit(self) -> None:
+        atexit.unregister(self.close)
+        atexit.register(self.close)
+
+    def _close_unstarted(self) -> None:
+        known, self._unstarted = self._unstarted, None
+        if known is not None:
+            known[1].close()
+
+    @contextmanager
+    def _registered(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
+        connection = self._connection()
+        with blocking.Consul.of(connection) as consul:
+            registration = consul.registered(self.name, **self._definition)
+            registration.share(Workers(connection.url, registration.id))
+            with registration, _withdrawal(connection, registration) as signals:
+                yield consul, registration, signals
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _withdrawal(connection: Connection, registration: Registration | BlockingRegistration) -> StopSignals:

@@ -1,6 +1,6 @@
 """The processes of one host that share an entry of the catalog, so that only the last of them removes it.
 
-Each holds a shared lock on a file, which the kernel releases however the process ends.
+Each holds a shared lock on a file, which the kernel releases however the process ends. The file has their status.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
 
 try:
     import fcntl
@@ -34,21 +35,50 @@ class Workers:
         self._path = ""
         self._held: int | None = None
 
-    async def join(self, caller: Caller) -> None:
-        """Take a place. Waits for a worker that is removing the entry."""
+    async def join(self, caller: Caller) -> bool:
+        """Take a place; False where there is no lock file. Waits for a worker that is removing the entry."""
         if not HAS_LOCKS:
-            return
+            return False
         try:
             self._path = os.path.join(tempfile.gettempdir(), f"pyconsul-{os.geteuid()}-{self._digest}.lock")
             for _ in range(LOOKS_MAX):
+                self._clear_if_unused()
                 self._held = self._locked(fcntl.LOCK_SH)
                 if self._held is not None:
-                    return
+                    return True
                 await caller.pause(LOOK_S)
             raise TimeoutError(f"{self._path} stays locked")
         except OSError as error:
             self._path = ""
             LOG.warning("%s cannot know of other workers, and is deregistered when this one stops: %s", self._id, error)
+            return False
+
+    def _clear_if_unused(self) -> None:
+        """The status of workers that have all crashed is not that of their successors."""
+        alone = self._locked(fcntl.LOCK_EX)
+        if alone is not None:
+            try:
+                os.ftruncate(alone, 0)
+            finally:
+                _release(alone)
+
+    def read(self) -> bytes:
+        """See `shared_status.Record`. Empty without a place."""
+        held = self._held
+        try:
+            return b"" if held is None else os.pread(held, RECORD_BYTES_MAX, 0)
+        except OSError as error:
+            LOG.warning("%s cannot read the status of other workers: %s", self._id, error)
+            return b""
+
+    def write(self, data: bytes) -> None:
+        """See `shared_status.Record`."""
+        held = self._held
+        try:
+            if held is not None:
+                os.pwrite(held, data, 0)
+        except OSError as error:
+            LOG.warning("%s cannot tell other workers its status, and they may undo it: %s", self._id, error)
 
     @contextmanager
     def leaving(self) -> Iterator[bool]:

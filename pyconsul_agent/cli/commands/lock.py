@@ -9,7 +9,8 @@ from collections.abc import Sequence
 
 from pyconsul_agent.api.caller import Background, BlockingCaller, finish
 from pyconsul_agent.api.errors import LockConflict, LockTimeout, RequestFailed
-from pyconsul_agent.api.holds import SEMAPHORE_KEY, Hold, LockHold, SemaphoreHold, Terms
+from pyconsul_agent.api.holds import Hold, LockHold, Terms
+from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing

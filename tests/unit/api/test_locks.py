@@ -9,7 +9,8 @@ import pytest
 
 from pyconsul_agent import LockConflict, LockLost, LockTimeout, NoAnswer, RequestTimeout, sync
 from pyconsul_agent.api.caller import BlockingCaller, finish
-from pyconsul_agent.api.holds import LOCK_FLAGS, SEMAPHORE_FLAGS, LockHold, SemaphoreHold, Terms
+from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, Terms
+from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SemaphoreHold
 
 PATIENCE_S = 60.0
 

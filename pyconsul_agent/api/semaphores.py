@@ -1,0 +1,110 @@
+"""The one semaphore, as Consul's Go client has it. `holds` has the rules that it shares with the lock.
+
+Each contender holds a key of its own below the prefix, and the list of holders at `<prefix>/.lock` is changed by
+compare-and-set.
+"""
+
+from __future__ import annotations
+
+import json
+
+from pyconsul_agent.api.caller import Caller
+from pyconsul_agent.api.calls import Call, Options
+from pyconsul_agent.api.errors import LockConflict
+from pyconsul_agent.api.holds import Hold, Terms
+from pyconsul_agent.api.kv import Entry, delete_key, read_tree, write_key
+from pyconsul_agent.api.shielding import perform_idempotent
+
+SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
+SEMAPHORE_KEY = ".lock"
+CONFLICTS_MAX = 20
+"""Compare-and-sets in a row that others may win."""
+
+
+class SemaphoreHold(Hold):
+    """Up to `limit` holders."""
+
+    behavior = "delete"
+    flags = SEMAPHORE_FLAGS
+
+    def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, terms: Terms) -> None:
+        if not isinstance(limit, int) or limit < 1:
+            raise ValueError(f"the limit of a semaphore is a number above 0: {limit!r}")
+        self._prefix = f"{prefix.rstrip('/')}/".lstrip("/")
+        self._limit = limit
+        super().__init__(caller, self._prefix + SEMAPHORE_KEY, value, terms)
+
+    def _read(self) -> Call[list[Entry]]:
+        return read_tree(self._prefix, {"consistent": True})
+
+    def _holders(self, entry: Entry | None) -> list[str]:
+        """The sessions in the list. Raises LockConflict."""
+        if entry is None:
+            return []
+        try:
+            stored = json.loads(entry.value)
+            limit, holders = int(stored["Limit"]), [str(holder) for holder in stored.get("Holders") or ()]
+        except (ValueError, TypeError, KeyError) as error:
+            raise LockConflict(f"failed to decode lock: {error}") from None
+        if limit != self._limit:
+            raise LockConflict(f"semaphore limit conflict (lock: {limit}, local: {self._limit})")
+        return holders
+
+    def _contender(self, entries: list[Entry]) -> Entry | None:
+        key = self._prefix + self.session
+        return next((entry for entry in entries if entry.key == key and entry.session == self.session), None)
+
+    def _token(self, entries: list[Entry]) -> int:
+        contender = self._contender(entries)
+        is_listed = self.session in self._holders(self._own_key(entries))
+        return contender.index if is_listed and contender is not None else 0
+
+    def _why_not(self, entries: list[Entry]) -> str:
+        return "it was taken off the list of holders" if self._contender(entries) else "its key was deleted"
+
+    def _is_unused(self, entry: Entry) -> bool:
+        return not self._holders(entry)
+
+    async def _try(self, entries: list[Entry]) -> bool:
+        options: Options = {"timeout": self._limit_s()}
+        if self._contender(entries) is None and not await self._claim(self.session, options):
+            return True
+        for _ in range(CONFLICTS_MAX):
+            entry, alive = self._own_key(entries), {entry.session for entry in entries}
+            listed = [holder for holder in self._holders(entry) if holder != self.session]
+            holders = [holder for holder in listed if holder in alive or not await self._has_stopped(holder, options)]
+            if len(holders) >= self._limit:
+                return not alive.issuperset(holders)
+            if await self._write(entry, [*holders, self.session], options):
+                await self._claim(self.session, options)  # its index becomes the fencing token
+                break
+            entries = await self._look(self._caller, 0, self._limit_s())
+        return True
+
+    async def _claim(self, name: str, options: Options) -> bool:
+        call = write_key(self._prefix + name, self._value, self.flags, options, acquire=self.session)
+        return await self._caller.perform(call)
+
+    async def _has_stopped(self, holder: str, options: Options) -> bool:
+        """Whether a holder whose session has ended has had the time to stop: the lock delay of its key is over."""
+        return await self._claim(holder, options) and await self._remove(holder, options)
+
+    async def _remove(self, name: str, options: Options) -> bool:
+        return await perform_idempotent(self._caller, delete_key(self._prefix + name, None, options))
+
+    async def _write(self, entry: Entry | None, holders: list[str], options: Options) -> bool:
+        value = json.dumps({"Limit": self._limit, "Holders": dict.fromkeys(holders, True)})
+        call = write_key(self.key, value, self.flags, options, cas=entry.index if entry else 0)
+        return await perform_idempotent(
+            self._caller, call
+        )  # a repeat is a conflict, after which the list is read again
+
+    async def _let_go(self, limit_s: float) -> None:
+        options: Options = {"timeout": limit_s}
+        for _ in range(CONFLICTS_MAX):  # else it stays on the list until others find that its session has ended
+            entry = self._own_key(await self._look(self._caller, 0, limit_s))
+            holders = self._holders(entry)
+            others = [holder for holder in holders if holder != self.session]
+            if others == holders or await self._write(entry, others, options):
+                break
+        await self._remove(self.session, options)
