@@ -97,12 +97,15 @@ class ThreadBlock:
             kind = self._kind = self._kind or _interrupt_class(self._raised)
             send = _sender()
             thread, frames = _thread_in(self._frame)
-            if not frames or self._has_arrived() or _is_cleaning_up(thread, frames):
+            place = (frames[0], frames[0].f_lasti) if frames else None
+            if not frames or _is_cleaning_up(thread, frames):
                 return TICK_S
             if blocks.can_suspend(self._frame) and not blocks.is_at_checkpoint(frames[0]):
                 return TICK_S  # it might yield first
             if _package(frames[0]) in FRAGILE and self._spared < SPARED_LOOKS_MAX:
                 self._spared += 1
+                return SOON_S
+            if _place_of(thread) != place or self._has_arrived():  # it was given the GIL while we looked
                 return SOON_S
             send(thread, kind)
         return TICK_S
@@ -163,6 +166,11 @@ def _thread_in(block: FrameType) -> tuple[int, list[FrameType]]:
         if block in frames:
             return thread, frames[: frames.index(block) + 1]
     return 0, []
+
+
+def _place_of(thread: int) -> tuple[FrameType, int] | None:
+    frame = _of_all_threads(sys._current_frames).get(thread)
+    return None if frame is None else (frame, frame.f_lasti)
 
 
 def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:

@@ -180,8 +180,7 @@ class BlockingLock(_Lock):
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
         super().__init__(caller, hold, interrupt=interrupt, on_lost=on_lost)
         self._block: ThreadBlock | None = None
-        self._keeper: Background | None = None
-        self._guard: _Guard | None = None
+        self._threads: list[Background | _Guard] = []
         self._ending = threading.Lock()
         """`on_lost` may release it while its holder does."""
 
@@ -222,9 +221,9 @@ class BlockingLock(_Lock):
         finish(self._acquire())
         try:
             hold, reported, self._block = self._hold, self._reported, block
-            self._keeper = Background(f"lock {self.key}", self._caller, hold.keep)
-            self._guard = _Guard(hold, block, lambda: self._report(hold.lost, reported))
-            self._guard.start()
+            guard = _Guard(hold, block, lambda: self._report(hold.lost, reported))
+            self._threads = [Background(f"lock {self.key}", self._caller, hold.keep), guard]
+            guard.start()
         except BaseException:
             self._end()
             raise
@@ -241,16 +240,16 @@ class BlockingLock(_Lock):
         with self._ending:
             if not self._pid:
                 return ""
-            keeper, guard, lost = self._keeper, self._guard, self._hold.lost
-            self._pid, self._keeper, self._guard, self._block = 0, None, None, None
+            threads, lost = self._threads, self._hold.lost
+            self._pid, self._threads, self._block = 0, [], None
         try:
-            for thread in filter(None, (keeper, guard)):
+            for thread in threads:
                 thread.stop()
             self._report(lost, self._reported)
             finish(self._hold.give_up())
         finally:
             self._in_use.release()
-            for thread in filter(None, (keeper, guard)):
+            for thread in threads:
                 thread.stop(JOIN_S)  # the release has answered the blocking query
         return lost
 

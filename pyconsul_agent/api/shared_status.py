@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 import struct
 import zlib
-from typing import Protocol
+from typing import Protocol, cast
 
 from pyconsul_agent.api.health import Status, checked_status
 
@@ -59,7 +59,7 @@ class SharedStatus:
         text = data[_HEADER.size : _HEADER.size + length]
         if text and zlib.crc32(text) == checksum:
             status, _, output = text.decode(errors="ignore").partition("\n")
-            self._known = (checked_status(status), output)
+            self._known = (cast("Status", status), output)
         return self._known
 
     def set(self, status: Status, output: str) -> None:
