@@ -1,7 +1,9 @@
 """The one lock and semaphore against an agent of this process, whose clock the holders share."""
 
+import itertools
 import json
 import queue
+import re
 import threading
 import time
 
@@ -127,3 +129,75 @@ def test_a_blocking_holder_is_interrupted_past_its_own_handlers(consul):
     with sync.Consul(consul.url) as client, pytest.raises(LockLost, match="released or deleted"), client.lock("job"):
         work()
     other.join()
+
+
+def test_a_long_ttl_counts_for_no_longer_than_the_lock_delay(consul):
+    caller = CutOff(consul)
+    hold = LockHold(caller, "job", b"", Terms("test", ttl_s=300))
+    finish(hold.acquire())
+    delay_s = consul.client.sessions.get(hold.session).lock_delay.total_seconds()
+    assert hold.deadline == caller.time + delay_s
+    caller.time += delay_s - 1
+    assert hold.lost
+
+
+class Failing(CutOff):
+    """From its request `number` on, for `count` requests."""
+
+    def __init__(self, agent, failure, number, count):
+        super().__init__(agent)
+        self.failures = itertools.chain([None] * number, [failure] * count, itertools.repeat(None))
+
+    async def send(self, method, target, body=b"", timeout_s=None):
+        self.failure = next(self.failures)
+        return await super().send(method, target, body, timeout_s)
+
+
+@pytest.mark.parametrize("number", range(5))
+def test_the_time_out_holds_when_the_agent_falls_silent_at_any_request(consul, number):
+    caller = Failing(consul, RequestTimeout, number, 100)
+    began = caller.time
+    with pytest.raises(LockTimeout, match="within 2 s: cut off") as caught:
+        finish(LockHold(caller, "job", b"", Terms("test", timeout_s=2, marks_session=True)).acquire())
+    assert isinstance(caught.value, NoAnswer)
+    assert caller.time - began == (4 if number else 2), "and 2 s for giving back what it may have"
+
+
+def test_a_program_waits_for_a_consul_that_is_not_there_yet_and_the_command_does_not(consul):
+    hold = LockHold(Failing(consul, NoAnswer, 0, 30), "job", b"", Terms("test"))
+    finish(hold.acquire())
+    assert not hold.lost
+    with pytest.raises(NoAnswer):
+        finish(LockHold(Failing(consul, NoAnswer, 0, 1), "job", b"", Terms("test", errors_max=3)).acquire())
+
+
+@pytest.mark.parametrize("places", [1, 2])
+def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(consul, places):
+    class Late(BlockingCaller):
+        async def send(self, method, target, body=b"", timeout_s=None):
+            if "index=" not in target:
+                return await super().send(method, target, body)
+            assert holders, "it waits again"
+            holders.pop().release()
+            return await super().send(method, re.sub(r"wait=\w+", "wait=10m", target), body, PATIENCE_S)
+
+    def lock(client):
+        return client.lock("job") if places == 1 else client.semaphore("pool", places)
+
+    holders = [lock(consul.client) for _ in range(places)]
+    for holder in holders:
+        holder.acquire()
+    waiter = holds(Late(consul))[places - 1]
+    finish(waiter.acquire())
+    assert len(holders) == places - 1
+    for holder in holders:
+        holder.release()
+
+
+def test_a_key_stays_unless_it_is_to_go_with_its_holder_even_one_that_crashes(consul):
+    with consul.client.lock("stays"), consul.client.lock("goes", delete_key=True):
+        pass
+    crashed = LockHold(BlockingCaller(consul), "crashed", b"", Terms("test", deletes_key=True))
+    finish(crashed.acquire())
+    consul.advance(31)
+    assert consul.kv.keys() == ["stays"]

@@ -2,13 +2,18 @@
 
 import asyncio
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
+from contextlib import closing
 
 import pytest
+from flask import Flask
 
-from pyconsul_agent import ConsulError, NoAnswer, WebService, sync
+from pyconsul_agent import Check, ConsulError, NoAnswer, WebService, sync
+from pyconsul_agent.api.caller import Caller
+from pyconsul_agent.api.client import Client
 
 
 async def test_it_is_registered_for_each_lifespan(consul, consul_env):
@@ -91,3 +96,138 @@ def test_under_wsgi_the_client_blocks_and_an_unhandled_signal_still_ends_the_pro
     done = subprocess.run([sys.executable, "-c", WSGI, consul.url], capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("warning\n", "", -signal.SIGTERM)
     assert consul.send("GET", "/v1/agent/services").json() == {}
+
+
+async def status_of(consul, id="web"):
+    check = (await consul.client.agent.checks())[f"service:{id}"]
+    return check.status, check.output
+
+
+async def test_a_status_that_one_worker_sets_outlives_the_renewals_of_others(consul, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    first, second, third = (WebService("web", url=consul.url) for _ in range(3))
+    async with first.lifespan(), second.lifespan():
+        await second.registration.set_status("critical", "no database")
+        async with third.lifespan():
+            for worker in (first, third):
+                await worker.registration._renew(Caller(consul))
+                assert await status_of(consul) == ("critical", "no database")
+        (file,) = tmp_path.glob("*.lock")
+        left_by_a_crash = file.read_bytes()
+    file.write_bytes(left_by_a_crash)
+    async with first.lifespan():
+        await first.registration._renew(Caller(consul))
+        assert await status_of(consul) == ("passing", "")
+
+
+FORKED = """
+import os, sys
+from pyconsul_agent import WebService, sync
+from pyconsul_agent.api.caller import finish
+consul, service = sync.Consul(sys.argv[1]), WebService("web", url=sys.argv[1])
+service.wsgi(None)
+with consul.registered("plain") as plain:
+    for registration in (plain, service.registration):
+        if os.fork() == 0:
+            registration.set_status("critical")
+            os._exit(0)
+        assert os.wait()[1] == 0
+        finish(registration._renew(registration._caller))
+        print(consul.agent.health(registration.id).status)
+    reading, writing = os.pipe()
+    if os.fork() == 0:
+        os.read(reading, 1)
+        plain.set_status("passing")
+        os._exit(0)
+os.write(writing, b".")
+assert os.wait()[1] == 0
+"""
+
+
+def test_a_forked_worker_sets_the_status_of_its_parent_and_brings_no_removed_entry_back(consul):
+    words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKED, consul.url]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr, done.returncode) == ("critical\ncritical\n", "", 0)
+    assert consul.client.agent.services() == {}
+
+
+class Overtaken(Caller):
+    """Lets `other` run before its next request whose path has `word` is sent."""
+
+    word, other = None, None
+
+    async def send(self, method, target, body=b"", timeout_s=None):
+        if self.word and self.word in target:
+            self.word = None
+            await self.other()
+        return await super().send(method, target, body)
+
+
+async def test_an_update_that_was_on_its_way_does_not_undo_a_later_status(consul):
+    caller = Overtaken(consul)
+    async with Client(caller).registered("web") as registration:
+        caller.word, caller.other = "/update/", lambda: registration.set_status("critical")
+        await registration.set_status("warning")
+        assert await status_of(consul) == ("critical", "")
+
+
+@pytest.mark.parametrize("word", ["/update/", "/register"])
+async def test_an_update_that_was_on_its_way_does_not_bring_a_removed_entry_back(consul, word):
+    caller = Overtaken(consul)
+    registration = await Client(caller).registered("web").__aenter__()
+    await consul.client.agent.deregister("web")
+    caller.word, caller.other = word, registration.__aexit__
+    await registration.set_status("warning")
+    assert (caller.word, await consul.client.agent.services()) == (None, {})
+
+
+async def test_further_checks_are_registered_and_come_back_with_the_entry(consul):
+    checks = [Check.ttl("1h", id="database")]
+    service = WebService("web", url=consul.url, checks=checks, connect=True)
+    async with service.lifespan():
+        for _ in range(2):
+            assert set(await service.consul.agent.checks()) == {"service:web", "database"}
+            await service.consul.agent.deregister("web")
+            await service.registration.set_status("passing")
+    with pytest.raises(TypeError, match="checks are a list"):
+        consul.client.registered("web", checks=checks[0])
+
+
+def test_its_tls_context_is_that_of_its_client():
+    context = ssl.create_default_context()
+    with closing(WebService("web", url="https://localhost:8501", tls=context)) as service:
+        assert service.consul._connection.context() is context
+
+
+def flask_client(service):
+    application = Flask("web")
+
+    @application.get("/")
+    def color():
+        service.registration.set_status("warning")
+        return service.consul.kv.get("color")
+
+    return application.test_client()
+
+
+def test_a_test_client_reaches_the_consul_of_each_test_without_a_start(consul, monkeypatch, caplog):
+    with closing(WebService("web")) as service, sync.Agent() as other:
+        for agent, color in ((consul, "blue"), (other, "red")):
+            monkeypatch.setenv("CONSUL_HTTP_ADDR", agent.url)
+            agent.kv.put("color", color)
+            assert flask_client(service).get("/").text == color
+            assert service.consul is service.consul and agent.client.agent.services() == {}
+    assert "web has not been started: it has no entry" in caplog.text
+
+
+def test_a_test_can_start_and_stop_it_without_asyncio(consul, consul_env):
+    service = WebService("web")
+    consul.kv.put("color", "blue")
+    with service.running():
+        assert flask_client(service).get("/").text == "blue"
+        assert consul.client.agent.health("web").status == "warning"
+    assert consul.client.agent.services() == {}
+    with closing(service):
+        service.wsgi(None)
+        assert list(consul.client.agent.services()) == ["web"]
+    assert consul.client.agent.services() == {}

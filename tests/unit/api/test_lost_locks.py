@@ -1,0 +1,328 @@
+"""A lost lock stops its own block, and nothing else."""
+
+import asyncio
+import contextlib
+import os
+import queue
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from pyconsul_agent import LockLost
+from pyconsul_agent.api import interrupts, locks
+from pyconsul_agent.api.interrupts import LockInterrupt, ThreadBlock
+
+PATIENCE_S = 60.0
+
+
+@pytest.fixture(autouse=True)
+def quick_looks(monkeypatch):
+    for module in (interrupts, locks):
+        monkeypatch.setattr(module, "TICK_S", 0.005)
+
+
+@pytest.fixture
+def looks(monkeypatch):
+    """Call it to wait until guards have looked at their blocks a few more times. Blocks in one system call."""
+    done, stop = queue.SimpleQueue(), ThreadBlock.stop
+    wanted = []
+
+    def counted(block):
+        delay_s = stop(block)
+        if wanted and not wanted.pop():
+            done.put(True)
+        return delay_s
+
+    def wait(times=5):
+        wanted.extend(range(times))
+        done.get(timeout=PATIENCE_S)
+
+    monkeypatch.setattr(ThreadBlock, "stop", counted)
+    return wait
+
+
+def lose(*held):
+    """As if the host had been suspended. No request is made, which an interrupt could meet."""
+    for lock in held:
+        lock._hold._renewed -= 1000
+
+
+def work():
+    end = time.monotonic() + PATIENCE_S
+    while time.monotonic() < end:
+        time.sleep(0.001)
+    pytest.fail("it goes on without the lock")
+
+
+# --- threads ---------------------------------------------------------------------------------------------------------
+
+
+def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(consul):
+    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer") as outer:
+        try:
+            with consul.client.lock("inner") as inner:
+                lose(outer, inner)
+                work()
+        except Exception:
+            work()
+    assert consul.client.sessions.all() == []
+
+
+def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(consul):
+    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer") as outer:
+        try:
+            with consul.client.lock("inner"):
+                lose(outer)
+                work()
+        except Exception:
+            pytest.fail("the inner lock was not lost")
+    assert consul.client.sessions.all() == []
+
+
+def test_a_swallowed_interrupt_comes_again(consul):
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        try:
+            lose(lock)
+            work()
+        except LockInterrupt:
+            pass
+        work()
+
+
+def test_a_finalizer_runs_to_its_end_and_then_the_block_is_stopped(consul, looks):
+    class Resource:
+        def __del__(self):
+            lose(lock)
+            looks()
+            ended.append(True)
+
+    ended = []
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        Resource()
+        work()
+    assert ended
+
+
+def test_the_clean_up_after_an_interrupt_is_not_interrupted(consul, looks):
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        try:
+            lose(lock)
+            work()
+        finally:
+            looks()
+            is_clean = True
+    assert is_clean
+
+
+def holding(client):
+    with client.lock("job") as lock:
+        yield lock
+        work()
+
+
+@pytest.mark.parametrize("end", [next, lambda steps: steps.close()], ids=["resumed", "closed"])
+def test_a_generator_is_stopped_only_while_it_runs(consul, looks, end):
+    steps = holding(consul.client)
+    lose(next(steps))
+    looks()
+    with ThreadPoolExecutor(1) as pool, pytest.raises(LockLost):
+        pool.submit(end, steps).result()
+
+
+@pytest.mark.parametrize("form", ["plain", "wrapped", "stack"])
+def test_a_thread_of_a_pool_that_has_entered_goes_on_with_other_work(consul, looks, form):
+    @contextlib.contextmanager
+    def wrapped():
+        with lock:
+            yield
+
+    def worker(jobs):  # as anyio's, one frame runs all jobs
+        for job, *arguments in jobs:
+            job(*arguments)
+
+    lock = consul.client.lock("job")
+    context = {"plain": lock, "wrapped": wrapped(), "stack": contextlib.ExitStack()}[form]
+    worker([(context.enter_context, lock) if form == "stack" else (context.__enter__,), (lose, lock), (looks,)])
+    with pytest.raises(LockLost):
+        context.__exit__(None, None, None)
+
+
+class Wrapper:
+    def __init__(self, lock):
+        self.lock = lock
+
+    def __enter__(self):
+        self.lock.__enter__()
+
+    def __exit__(self, *ending):
+        self.lock.__exit__(*ending)
+
+
+@contextlib.contextmanager
+def by_generator(lock):
+    with lock:
+        yield
+
+
+@contextlib.contextmanager
+def by_stack(lock):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(lock)
+        yield
+
+
+@pytest.mark.parametrize("wrap", [Wrapper, by_generator, by_stack])
+def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
+    lock = consul.client.lock("job")
+    with pytest.raises(LockLost), wrap(lock):
+        lose(lock)
+        work()
+
+
+def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(consul):
+    def take(stack):
+        return [stack.enter_context(consul.client.lock(key)) for key in "ab"]
+
+    with pytest.raises(LockLost, match="lock a"), contextlib.ExitStack() as stack:
+        lose(take(stack)[0])
+        work()
+    assert consul.client.sessions.all() == []
+
+
+def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(consul, monkeypatch):
+    """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
+    reading, writing = os.pipe()
+    send, lock, ends = interrupts._sender(), consul.client.lock("job"), [writing]
+
+    def send_and_wake(thread, kind):
+        send(thread, kind)
+        if ends:
+            os.close(ends.pop())
+
+    monkeypatch.setattr(interrupts, "_sender", lambda: send_and_wake)
+    with open(reading, "rb") as pipe, pytest.raises((LockInterrupt, LockLost)), lock:
+        lose(lock)
+        for _ in pipe:
+            pass
+    next(found for found in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not found)
+
+
+def test_a_thread_is_spared_inside_a_queue(consul, looks, monkeypatch):
+    monkeypatch.setattr(interrupts, "SPARED_LOOKS_MAX", 10**6)
+    lock, items = consul.client.lock("job"), queue.Queue()
+    with pytest.raises(LockLost), lock:
+        items.mutex.acquire()
+        other = threading.Thread(target=lambda: (lose(lock), looks(), items.mutex.release()))
+        try:
+            other.start()
+            items.put(1)  # waits for the mutex in `Condition.__enter__`, where an exception would leave it locked
+            work()
+        finally:
+            other.join()
+    assert not items.mutex.locked()
+
+
+def test_without_an_interrupt_the_loss_is_waited_for_called_back_and_logged(consul, caplog):
+    told = queue.SimpleQueue()
+    with pytest.raises(LockLost), consul.client.lock("job", interrupt=False, on_lost=lambda: told.put(1)) as lock:
+        assert not lock.wait_lost(0)
+        consul.kv.delete("job")
+        assert lock.wait_lost(PATIENCE_S) and told.get(timeout=PATIENCE_S)
+        has_ended = True
+    assert has_ended and told.empty()
+    assert caplog.messages == ["the lock job was lost: it was released or deleted"]
+
+
+def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, caplog):
+    lock = consul.client.lock("job", on_lost=lambda: 1 / 0)
+    with lock:
+        pass
+    assert lock.wait_lost(0) and not caplog.messages
+    with pytest.raises(LockLost), lock:
+        lose(lock)
+        work()
+    assert "on_lost of the lock job has failed" in caplog.messages
+
+
+def test_a_callback_that_would_never_be_awaited_is_refused(consul):
+    with pytest.raises(TypeError, match="on_lost is a plain function"):
+        consul.client.lock("job", on_lost=asyncio.sleep)
+
+
+# --- tasks -----------------------------------------------------------------------------------------------------------
+
+
+async def wait():
+    await asyncio.sleep(PATIENCE_S)
+    pytest.fail("it goes on without the lock")
+
+
+async def test_an_outer_block_is_cancelled_though_an_inner_lock_is_lost_too(consul):
+    with pytest.raises(LockLost, match="outer"):
+        async with consul.client.lock("outer") as outer:
+            with contextlib.suppress(Exception):
+                async with consul.client.lock("inner") as inner:
+                    lose(outer, inner)
+                    await wait()
+            await wait()
+    assert (await consul.client.sessions.all(), asyncio.current_task().cancelling()) == ([], 0)
+
+
+async def test_a_swallowed_cancellation_comes_again(consul, monkeypatch):
+    monkeypatch.setattr(interrupts, "CANCEL_AGAIN_S", 0.01)
+    with pytest.raises(LockLost):
+        async with consul.client.lock("job") as lock:
+            with contextlib.suppress(asyncio.CancelledError):
+                lose(lock)
+                await wait()
+            await wait()
+    assert asyncio.current_task().cancelling() == 0
+
+
+async def test_a_cancellation_from_outside_is_not_taken_for_that_of_the_loss(consul):
+    async def hold():
+        async with consul.client.lock("job", on_lost=lambda: task.cancel()) as lock:
+            lose(lock)
+            await wait()
+
+    task = asyncio.create_task(hold())
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_an_asynchronous_generator_is_cancelled_only_while_it_runs(consul, is_wrapped):
+    @contextlib.asynccontextmanager
+    async def wrapped(lock):
+        async with lock:
+            yield
+
+    async def produce():
+        async with wrapped(lock) if is_wrapped else lock:
+            yield
+            await wait()
+
+    async def consume():
+        await anext(steps, None)
+
+    told = asyncio.Event()
+    lock, steps = consul.client.lock("job", on_lost=told.set), produce()
+    await anext(steps)
+    lose(lock)
+    await told.wait()  # a cancellation would come with it
+    with pytest.raises(LockLost):
+        await asyncio.create_task(consume())
+
+
+async def test_without_a_cancellation_the_loss_is_waited_for_called_back_and_logged(consul, caplog):
+    told = asyncio.Event()
+    with pytest.raises(LockLost):
+        async with consul.client.semaphore("pool", 2, interrupt=False, on_lost=told.set) as lock:
+            assert not await lock.wait_lost(0)
+            await consul.client.sessions.destroy(lock.session)
+            assert await lock.wait_lost(PATIENCE_S) and await told.wait()
+            has_ended = True
+    assert has_ended
+    assert [text.partition(":")[0] for text in caplog.messages] == ["the lock pool/.lock was lost"]
