@@ -10,7 +10,7 @@ import requests
 from flask import Flask
 from pydantic_settings import BaseSettings
 
-from pyconsul_agent import LockTimeout, Txn, WebService, sync
+from pyconsul_agent import LockLost, LockTimeout, TransactionFailed, Txn, WebService, sync
 
 
 class Settings(BaseSettings, env_prefix="STORE_"):
@@ -39,7 +39,8 @@ def stock():
     def reserve(order):
         """Idempotent, so that a caller may repeat it at another instance."""
         consul, key = service.consul, f"store/reservations/{order}"
-        with consul.lock("store/lock", timeout=settings.patience_s) as lock:
+        # No interrupt is needed: the transaction fails if the lock has been lost.
+        with consul.lock("store/lock", timeout=settings.patience_s, interrupt=False) as lock:
             reserved = {*consul.kv.keys("store/reservations/"), key}
             if len(reserved) > settings.capacity:
                 return {"error": "sold out"}, 409
@@ -47,6 +48,8 @@ def stock():
         return {"left": settings.capacity - len(reserved)}
 
     @application.errorhandler(LockTimeout)
+    @application.errorhandler(LockLost)
+    @application.errorhandler(TransactionFailed)
     def busy(error):
         return {"error": "busy"}, 503
 

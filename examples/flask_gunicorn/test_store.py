@@ -76,7 +76,7 @@ def test_a_server_leaves_the_catalog_while_it_still_answers_a_request(client, se
     stock = serve("stock", *options)
     url = f"http://127.0.0.1:{client.instances('stock')[0].port}/reservations/1"
     with ThreadPoolExecutor(1) as pool:
-        with client.lock("store/lock"):
+        with client.lock("store/lock", interrupt=False):
             waiting = pool.submit(requests.put, url, timeout=PATIENCE_S)
             next(found for found in client.watch(client.sessions.all, timeout=PATIENCE_S) if len(found) == 2)
             stock.terminate()

@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import aiohttp
@@ -48,3 +49,18 @@ async def test_it_is_in_the_catalog_while_it_runs(command, consul, consul_env, t
         server.terminate()
         server.wait(PATIENCE_S)
     assert (await consul.send("GET", "/v1/agent/services")).json() == {}
+
+
+def test_djangos_test_client_needs_no_server(consul, consul_env, monkeypatch):
+    import django.test
+
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    from with_django import service
+
+    django.setup()
+    consul.kv.put("color", "blue")
+    with closing(service):
+        assert django.test.Client().get("/").json() == {"color": "blue"}
+        with service.running():
+            assert django.test.Client().get("/").json() == {"color": "blue"}
+            assert list(service.consul.agent.services()) == ["web-8000"]

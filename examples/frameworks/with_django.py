@@ -10,9 +10,20 @@ from django.urls import path
 
 from pyconsul_agent import WebService
 
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["localhost", "web.service.consul"])
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["localhost", "testserver", "web.service.consul"])
 service = WebService("web", port=int(os.environ.get("PORT", "8000")))
-urlpatterns = [path("", lambda request: JsonResponse({"color": "blue"}))]
+
+
+def color(request):
+    """Under WSGI, and under Django's test client, `service.consul` blocks."""
+    return JsonResponse({"color": service.consul.kv.get("color")})
+
+
+async def awaited_color(request):
+    return JsonResponse({"color": await service.consul.kv.get("color")})
+
+
+urlpatterns = [path("", color)]
 
 
 def wsgi():
@@ -22,4 +33,5 @@ def wsgi():
 
 def asgi():
     """What a project's asgi.py calls `application`."""
+    urlpatterns[:] = [path("", awaited_color)]
     return service.asgi(get_asgi_application())
