@@ -102,7 +102,7 @@ class ThreadBlock:
                 return TICK_S
             if blocks.can_suspend(self._frame) and not blocks.is_at_checkpoint(frames[0]):
                 return TICK_S  # it might yield first
-            if _package(frames[0]) in FRAGILE and self._spared < SPARED_LOOKS_MAX:
+            if _is_fragile(frames) and self._spared < SPARED_LOOKS_MAX:
                 self._spared += 1
                 return SOON_S
             if _place_of(thread) != place or self._has_arrived():  # it was given the GIL while we looked
@@ -190,6 +190,13 @@ def _of_all_threads(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
     """In Python 3.11 a collection during these calls can deadlock the interpreter (CPython's issue 106883)."""
     with without_collections():
         return ask()
+
+
+def _is_fragile(frames: list[FrameType]) -> bool:
+    """Whether the thread is in the midst of such code. One that has only just called it has changed nothing yet."""
+    code = frames[0].f_code
+    has_begun = frames[0].f_lineno != code.co_firstlineno or code.co_name in ("__exit__", "release")
+    return _package(frames[0 if has_begun or len(frames) == 1 else 1]) in FRAGILE
 
 
 def _package(frame: FrameType) -> str:
