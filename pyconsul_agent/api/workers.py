@@ -34,6 +34,7 @@ class Workers:
         self._digest = hashlib.sha256(repr((url, service_id, _network())).encode()).hexdigest()[:32]
         self._path = ""
         self._held: int | None = None
+        self._file: os.stat_result | None = None
 
     async def join(self, caller: Caller) -> bool:
         """Take a place; False where there is no lock file. Waits for a worker that is removing the entry."""
@@ -45,6 +46,7 @@ class Workers:
                 self._clear_if_unused()
                 self._held = self._locked(fcntl.LOCK_SH)
                 if self._held is not None:
+                    self._file = os.fstat(self._held)
                     return True
                 await caller.pause(LOOK_S)
             raise TimeoutError(f"{self._path} stays locked")
@@ -64,8 +66,8 @@ class Workers:
 
     def read(self) -> bytes:
         """See `shared_status.Record`. Empty without a place."""
-        held = self._held
         try:
+            held = self._checked()
             return b"" if held is None else os.pread(held, RECORD_BYTES_MAX, 0)
         except OSError as error:
             LOG.warning("%s cannot read the status of other workers: %s", self._id, error)
@@ -73,12 +75,19 @@ class Workers:
 
     def write(self, data: bytes) -> None:
         """See `shared_status.Record`."""
-        held = self._held
         try:
+            held = self._checked()
             if held is not None:
                 os.pwrite(held, data, 0)
         except OSError as error:
             LOG.warning("%s cannot tell other workers its status, and they may undo it: %s", self._id, error)
+
+    def _checked(self) -> int | None:
+        """Its descriptor. Raises OSError in a forked child that has closed it, where the number may be another file."""
+        held = self._held
+        if held is not None and self._file is not None and not os.path.samestat(os.fstat(held), self._file):
+            raise OSError(f"{self._path} has been closed")
+        return held
 
     @contextmanager
     def leaving(self) -> Iterator[bool]:

@@ -1,6 +1,7 @@
 """The start and stop of web applications. `scripts/stranger` runs examples/frameworks under their real servers."""
 
 import asyncio
+import os
 import signal
 import ssl
 import subprocess
@@ -149,6 +150,17 @@ def test_a_forked_worker_sets_the_status_of_its_parent_and_brings_no_removed_ent
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("critical\ncritical\n", "", 0)
     assert consul.client.agent.services() == {}
+
+
+async def test_a_status_is_not_written_into_a_file_that_has_taken_the_descriptor(consul, tmp_path, caplog):
+    """As in a child that has closed all that it inherited."""
+    service, other = WebService("web", url=consul.url), tmp_path / "other"
+    async with service.lifespan():
+        with other.open("wb") as file:
+            os.dup2(file.fileno(), service.registration._workers._held)
+        await service.registration.set_status("critical")
+        assert (await status_of(consul), other.read_bytes()) == (("critical", ""), b"")
+    assert "web cannot tell other workers its status" in caplog.text
 
 
 class Overtaken(Caller):
