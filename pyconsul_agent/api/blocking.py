@@ -12,9 +12,11 @@ from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
+from pyconsul_agent.api.transports.lanes import Limits
 
 if TYPE_CHECKING:
     import httpx
@@ -32,10 +34,16 @@ class Consul(BlockingClient):
     """
 
     def __init__(
-        self, url: str = "", *, token: str = "", tls: ssl.SSLContext | None = None, timeout: Duration | None = None
+        self,
+        url: str = "",
+        *,
+        token: str = "",
+        tls: ssl.SSLContext | None = None,
+        timeout: Duration | None = None,
+        limits: Limits | None = None,
     ) -> None:
-        """`timeout` is that of calls without one of their own. Raises ConfigError."""
-        self._use(from_environment(os.environ, url, token, tls), timeout)
+        """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
+        self._use(from_environment(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection) -> Self:
@@ -44,20 +52,21 @@ class Consul(BlockingClient):
         self._use(connection, None)
         return self
 
-    def _use(self, connection: Connection, timeout: Duration | None) -> None:
-        self._connection = connection
+    def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
+        self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else seconds_of(timeout)
-        self._transport = HTTPTransport(connection)
+        self._transport = HTTPTransport(connection, limits)
         super().__init__(BlockingCaller(self))
+        self._directory = BlockingDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
         return f"sync.Consul({self.url!r})"
 
-    def __getstate__(self) -> tuple[Connection, float | None]:
+    def __getstate__(self) -> tuple[Connection, float | None, Limits | None]:
         """A copy, or a pickle for another process, has the address and the token, and connections of its own."""
-        return self._connection, self._timeout_s
+        return self._connection, self._timeout_s, self._limits
 
-    def __setstate__(self, state: tuple[Connection, float | None]) -> None:
+    def __setstate__(self, state: tuple[Connection, float | None, Limits | None]) -> None:
         self._use(*state)
 
     @property
@@ -67,7 +76,7 @@ class Consul(BlockingClient):
 
     def __enter__(self) -> Self:
         if self._transport.is_closed:
-            self._transport = HTTPTransport(self._connection)
+            self._transport = HTTPTransport(self._connection, self._limits)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -76,6 +85,7 @@ class Consul(BlockingClient):
     def close(self) -> None:
         """Close its connections. Calls and watches that wait in other threads raise ConsulError."""
         self._transport.close()
+        self._directory.close()
 
     def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
@@ -85,13 +95,13 @@ class Consul(BlockingClient):
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""
         from pyconsul_agent.api.for_httpx import ServiceTransport
 
-        return ServiceTransport(self._caller, **options)
+        return ServiceTransport(self._directory, **options)
 
     def requests_adapter(self, **options: Any) -> HTTPAdapter:
         """For `session.mount("http://", ...)`: service names as hosts. Takes the options of `HTTPAdapter`."""
         from pyconsul_agent.api.for_requests import ServiceAdapter
 
-        return ServiceAdapter(self._caller, **options)
+        return ServiceAdapter(self._directory, **options)
 
     def settings_source(
         self, settings: type[BaseSettings], prefix: str, **options: Unpack[ReadOptions]
