@@ -15,6 +15,7 @@ from pyconsul_agent.api.calls import (
     ReadOptions,
     check_names,
     command,
+    common,
     escaped,
     given,
     listed,
@@ -293,7 +294,7 @@ def _granted(options: Grants, **fields: Any) -> tuple[Options, dict[str, Any]]:
         NodeIdentities=[{"NodeName": name, "Datacenter": dc} for name, dc in options.get("nodes", {}).items()],
         **fields,
     )
-    return {"dc": options.get("dc", ""), "timeout": options.get("timeout")}, {**body, **options.get("extra", {})}
+    return common(options), {**body, **options.get("extra", {})}
 
 
 def _policy(name: str, rules: str, description: str, datacenters: Sequence[str]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.transport import Reply, limit_of
@@ -87,9 +87,12 @@ class Consul(BlockingClient):
         self._transport.close()
         self._directory.close()
 
-    def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
-        return self._transport.send(method, target, body, timeout=limit_of(target, timeout, self._timeout_s))
+        limit = limit_of(target, timeout, self._timeout_s)
+        return self._transport.send(method, target, body, timeout=limit, token=checked_token(token))
 
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""

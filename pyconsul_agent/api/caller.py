@@ -30,11 +30,15 @@ class Caller:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
-    async def send(self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None) -> Reply:
+    async def send(
+        self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None, token: str | None = None
+    ) -> Reply:
         """An answer, whatever its status. Raises NoAnswer."""
-        if timeout_s is None:
-            return await self._transport.send(method, target, body)
-        return await self._transport.send(method, target, body, timeout=timeout_s)
+        return await self._transport.send(method, target, body, **_given(timeout=timeout_s, token=token))
+
+    async def send_call(self, call: Call[Any], target: str, timeout_s: float | None) -> Reply:
+        """The answer to a call at this target, with the call's token. Raises NoAnswer."""
+        return await self.send(call.method, target, call.body, timeout_s, **_given(token=call.token))
 
     async def pause(self, seconds: float) -> None:
         """Wait."""
@@ -53,7 +57,7 @@ class Caller:
             await prelude(None if call.timeout_s is None else call.timeout_s / 2)
             call = self._rest_of(call, began)
         began = self.now()
-        reply = await self.send(call.method, call.target(), call.body, call.timeout_s)
+        reply = await self.send_call(call, call.target(), call.timeout_s)
         return await self.result(self._rest_of(call, began) if call.is_acl_lookup else call, reply)
 
     def _rest_of(self, call: Call[T], began: float) -> Call[T]:
@@ -68,7 +72,7 @@ class Caller:
             if not call.is_acl_lookup:
                 raise
             own = target_of("/v1/acl/token/self", {"dc": call.query.get("dc"), "stale": call.query.get("stale")})
-            if (await self.send("GET", own, b"", call.timeout_s)).status != HTTPStatus.OK:
+            if (await self.send_call(call, own, call.timeout_s)).status != HTTPStatus.OK:
                 raise
             return call.read(None)
 
@@ -92,6 +96,11 @@ class Caller:
         return reply
 
 
+def _given(**options: Any) -> dict[str, Any]:
+    """Those that are not None: a program's own `send`, in a subclass of a client, need not know the others."""
+    return {name: value for name, value in options.items() if value is not None}
+
+
 class _Stopped(BaseException):
     """Ends a background thread at its next wait, as a cancellation ends a task."""
 
@@ -103,11 +112,13 @@ class BlockingCaller(Caller):
         self.transport = transport
         self._stopped = stopped
 
-    async def send(self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None) -> Reply:
+    async def send(
+        self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None, token: str | None = None
+    ) -> Reply:
         """See Caller."""
         if self._stopped is not None and self._stopped.is_set():
             raise _Stopped
-        return self.transport.send(method, target, body, timeout=timeout_s)
+        return self.transport.send(method, target, body, timeout=timeout_s, **_given(token=token))
 
     async def pause(self, seconds: float) -> None:
         """See Caller."""

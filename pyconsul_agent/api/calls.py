@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Generic, TypedDict, TypeVar
 from urllib.parse import quote, urlencode
 
+from pyconsul_agent.api.connection import checked_token
 from pyconsul_agent.api.durations import Duration, duration_text, seconds_of
 from pyconsul_agent.api.errors import APIError, BadName, NotFound, refusal
 from pyconsul_agent.api.transport import NOT_FOUND, Reply
@@ -35,6 +36,8 @@ class Options(TypedDict, total=False):
     """The datacenter; by default the agent's own."""
     timeout: Duration | None
     """How long to wait for the answer, and in a watch for each value."""
+    token: str | None
+    """The ACL token of this call, instead of the client's."""
 
 
 class ReadOptions(Options, total=False):
@@ -67,6 +70,8 @@ class Call(Generic[T]):
     """True where Consul says "ACL not found" both of the thing that is read and of the request's token."""
     essence: Callable[[Any], object] | None = None
     """The part of a result whose change is news to a watch; by default all of it."""
+    token: str | None = field(default=None, repr=False)
+    """None for the client's."""
 
     def target(self, **more: str | int) -> str:
         """Path and query for the request line."""
@@ -116,16 +121,16 @@ def reading(
         raise ValueError("a read is stale or consistent, not both")
     if options.get("filter") and not filters:
         raise ValueError(f"Consul applies no filter to {path}")
-    shared, timeout_s = _shared(path, options, ReadOptions.__optional_keys__)
-    return Call("GET", path, read, {**(query or {}), **shared}, b"", timeout_s, accepted, is_raw)
+    shared, timeout_s, token = _shared(path, options, ReadOptions.__optional_keys__)
+    return Call("GET", path, read, {**(query or {}), **shared}, b"", timeout_s, accepted, is_raw, token=token)
 
 
 def writing(
     method: str, path: str, read: Callable[[Any], T], options: Options, body: Any = None, query: Query | None = None
 ) -> Call[T]:
     """A write that is answered with JSON. `body` is bytes, or a document."""
-    shared, timeout_s = _shared(path, options, Options.__optional_keys__)
-    return Call(method, path, read, {**(query or {}), **shared}, body_of(body), timeout_s)
+    shared, timeout_s, token = _shared(path, options, Options.__optional_keys__)
+    return Call(method, path, read, {**(query or {}), **shared}, body_of(body), timeout_s, token=token)
 
 
 def command(method: str, path: str, options: Options, body: Any = None, query: Query | None = None) -> Call[None]:
@@ -135,15 +140,21 @@ def command(method: str, path: str, options: Options, body: Any = None, query: Q
     return call
 
 
-def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tuple[Query, float | None]:
+def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tuple[Query, float | None, str | None]:
+    """The query, the time-out and the token."""
     check_names(options, known)
     if options.get("dc") and path.startswith(LOCAL) and not path.startswith("/v1/agent/connect/ca/leaf/"):
         raise ValueError(f"{path} is answered by the agent itself, not by another datacenter")
     if options.get("dc") and path in WITHOUT_DC:
         raise ValueError(f"Consul applies no dc to {path}")
     query = dict(options)
-    timeout = query.pop("timeout", None)
-    return query, None if timeout is None else seconds_of(timeout)
+    timeout, token = query.pop("timeout", None), query.pop("token", None)
+    return query, None if timeout is None else seconds_of(timeout), checked_token(token)
+
+
+def common(options: Options) -> Options:
+    """What every call takes, out of options that have more."""
+    return {"dc": options.get("dc", ""), "timeout": options.get("timeout"), "token": options.get("token")}
 
 
 def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:

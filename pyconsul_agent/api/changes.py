@@ -170,7 +170,7 @@ class Follower:
     async def _begin(self, limit_s: float) -> None:
         if self._index is None:
             present = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
-            index = present.result(await self._caller.send("GET", present.target(), b"", limit_s)).index
+            index = present.result(await self._caller.send_call(present, present.target(), limit_s)).index
             if self._index is None:  # of two answers the first counts: no call has overtaken it
                 self._index = index
         self._let_calls_pass()

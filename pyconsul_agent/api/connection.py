@@ -41,7 +41,7 @@ class Connection:
 
     def __post_init__(self) -> None:
         """Raises ConfigError, where an HTTP library would print the secret."""
-        if len(self.token) > TOKEN_CHARACTERS_MAX or not self.token.isprintable():
+        if not _fits_a_header(self.token):
             raise ConfigError(NO_TOKEN)
 
     @property
@@ -53,6 +53,23 @@ class Connection:
     def context(self) -> ssl.SSLContext | None:
         """The TLS context of its connections, None for plain HTTP."""
         return (self.tls or _tls({})) if self.url.startswith("https://") else None
+
+
+def checked_token(token: str | None) -> str | None:
+    """The token of one call, None for the client's. Raises TypeError and ValueError, which do not show it."""
+    if token is None:
+        return None
+    if not isinstance(token, str):
+        raise TypeError(f"a token is str, not {type(token).__name__}: give only its SecretID")
+    if not (token := token.strip()):  # somebody who has no token must not get the client's rights
+        raise ValueError("the token is empty; None stands for the client's")
+    if not _fits_a_header(token):
+        raise ValueError(NO_TOKEN)
+    return token
+
+
+def _fits_a_header(token: str) -> bool:
+    return len(token) <= TOKEN_CHARACTERS_MAX and token.isprintable()
 
 
 def from_environment(

@@ -10,7 +10,7 @@ import aiohttp
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
-from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.resolver import AsyncDirectory, ServiceConnector, ServiceResolver
 from pyconsul_agent.api.transport import CLOSED, Reply, limit_of
@@ -91,13 +91,16 @@ class Consul(Client):
 
         __exit__ = __enter__
 
-    async def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    async def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
         if self._is_closed:
             raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
         if self._transport is None:
             self._transport = AiohttpTransport(self._connection, self._limits)
-        return await self._transport.send(method, target, body, timeout=limit_of(target, timeout, self._timeout_s))
+        limit = limit_of(target, timeout, self._timeout_s)
+        return await self._transport.send(method, target, body, timeout=limit, token=checked_token(token))
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
         """For `aiohttp.TCPConnector(resolver=...)`: `http://web.service.consul/` goes to a passing instance.

@@ -13,6 +13,7 @@ from pyconsul_agent.api.calls import (
     ReadOptions,
     check_names,
     command,
+    common,
     escaped,
     given,
     listed,
@@ -122,7 +123,7 @@ def _definition(name: str, service: str, options: QueryOptions) -> tuple[Options
     )  # fmt: skip
     dns = {"DNS": {"TTL": duration_text(options["dns_ttl"])}} if "dns_ttl" in options else {}
     body = {"Name": name, **dns, **extra, "Service": {**lookup, **extra.get("Service", {})}}
-    return {"dc": options.get("dc", ""), "timeout": options.get("timeout")}, body
+    return common(options), body
 
 
 def _result(value: Any) -> QueryResult:

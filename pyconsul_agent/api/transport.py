@@ -48,14 +48,18 @@ class Reply:
 class Transport(Protocol):
     """Carries requests to one Consul."""
 
-    async def send(self, method: str, target: str, body: bytes, *, timeout: Duration | None = None) -> Reply:
-        """`target` is path and query as they stand in a request line. Raises NoAnswer."""
+    async def send(
+        self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
+        """`target` is path and query as they stand in a request line; `token` replaces its own. Raises NoAnswer."""
 
 
 class BlockingTransport(Protocol):
     """The same without asyncio."""
 
-    def send(self, method: str, target: str, body: bytes, *, timeout: Duration | None = None) -> Reply:
+    def send(
+        self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """See Transport."""
 
 

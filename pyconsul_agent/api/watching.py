@@ -69,5 +69,5 @@ class Watch(Generic[T]):
         call, wait_s = self._call, max(min(WAIT_S, left_s), 0)
         target = call.target(index=index, wait=wait_text(wait_s)) if index else call.target()
         limit_s = wait_s * JITTER + (CONNECT_S if left_s > WAIT_S else POLL_S)
-        reply = await self._caller.send("GET", target, b"", limit_s)
+        reply = await self._caller.send_call(call, target, limit_s)
         return await self._caller.result(call, reply), reply.index if call.is_blocking else 0

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.checks import Check
+from pyconsul_agent.api.connection import checked_token
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import no_answer
 from pyconsul_agent.api.health import Status
@@ -198,15 +199,17 @@ class Agent(Described):
     def _service_address(self) -> str:
         return "" if {"bind_addr", "advertise_addr"} & self._member.config.keys() else SHARED
 
-    async def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    async def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """Any request to its HTTP API, without a socket: `target` is path and query. `timeout` is on its clock."""
         target, limit_s = sendable(target, body), None if timeout is None else seconds_of(timeout)
-        instance, token = self._member.running(), self.token
+        instance, secret = self._member.running(), checked_token(token) or self.token
 
         async def ask() -> Reply:
             try:
                 async with time_limit(limit_s):
-                    answer = await instance.ask(method, target, body, token)
+                    answer = await instance.ask(method, target, body, secret)
             except TimeoutError as error:
                 raise no_answer(self.name, method, target, error) from None
             return Reply(answer.status, answer.index, answer.body)

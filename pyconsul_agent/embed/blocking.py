@@ -135,9 +135,11 @@ class Agent(_Of[agent.Agent]):
     heal = _blocking(agent.Agent.heal)
     _service = _blocking(agent.Agent.service)
 
-    def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """Any request to its HTTP API. See `pyconsul_agent.Agent.send`."""
-        return at_once(self.awaited.send(method, target, body, timeout=timeout))
+        return at_once(self.awaited.send(method, target, body, timeout=timeout, token=token))
 
     def service(
         self,

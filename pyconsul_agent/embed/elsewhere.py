@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from urllib.parse import quote, urlsplit
 
 from pyconsul_agent.api.calls import escaped
-from pyconsul_agent.api.connection import from_environment
+from pyconsul_agent.api.connection import checked_token, from_environment
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.kv import TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
@@ -69,7 +69,9 @@ class RunningAgent(Agent):
         finally:
             self._close()
 
-    async def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    async def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """See Agent."""
         path = target.partition("?")[0]
         if method == "PUT" and path.startswith(KV):
@@ -83,15 +85,19 @@ class RunningAgent(Agent):
             made = document.get("ID") or document.get("Name")
             if made and made not in (await self._caller.get("/v1/agent/services")).json():
                 self._made.append(("PUT", f"/v1/agent/service/deregister/{escaped(made)}"))
-        return await self._ask(method, target, body, timeout)
+        return await self._ask(method, target, body, timeout, checked_token(token))
 
     async def _note_if_new(self, path: str) -> None:
         if (await self._ask("GET", path)).status == NOT_FOUND:
             self._made.append(("DELETE", path))
 
-    async def _ask(self, method: str, target: str, body: bytes = b"", timeout: Duration | None = None) -> Reply:
+    async def _ask(
+        self, method: str, target: str, body: bytes = b"", timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         limit = limit_of(target, timeout, TIMEOUT_S)
-        return await self._there(asyncio.to_thread(self._transport.send, method, target, body, timeout=limit))
+        return await self._there(
+            asyncio.to_thread(self._transport.send, method, target, body, timeout=limit, token=token)
+        )
 
     def _service_address(self) -> str:
         return ""

@@ -116,11 +116,13 @@ class AiohttpTransport:
         self._waiting: set[asyncio.Event] = set()
         self._is_closed = False
 
-    async def send(self, method: str, target: str, body: bytes, *, timeout: Duration | None = None) -> Reply:
+    async def send(
+        self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """`timeout` bounds the whole call. Raises NoAnswer."""
         if asyncio.get_running_loop() is not self._loop:
             raise ConsulError("this Consul is open in another event loop")
-        delivery = Delivery(self._connection.url, self._lanes, method.upper(), sendable(target, body), timeout)
+        delivery = Delivery(self._connection.url, self._lanes, method.upper(), sendable(target, body), timeout, token)
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)
         lane, turn = delivery.lane, asyncio.Event()
@@ -162,7 +164,7 @@ class AiohttpTransport:
             )
             async with self._session(delivery.lane).request(
                 delivery.method, URL(self._base + delivery.target, encoded=True), data=body, allow_redirects=False,
-                server_hostname=self._connection.server_name, timeout=limits,
+                server_hostname=self._connection.server_name, timeout=limits, headers=delivery.headers,
             ) as answer:  # fmt: skip
                 return reply_of(answer.status, answer.headers.get, await answer.read())
         except aiohttp.ClientError:

@@ -173,10 +173,12 @@ class HTTPTransport:
         self._headers = {name: value.encode() for name, value in connection.headers.items()}
         self.is_closed = False
 
-    def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """`timeout` bounds the whole call. Raises NoAnswer."""
         self._forget_inherited()
-        delivery = Delivery(self._connection.url, self._lanes, method, sendable(target, body), timeout)
+        delivery = Delivery(self._connection.url, self._lanes, method, sendable(target, body), timeout, token)
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
         lane, turn = delivery.lane, _Turn()
@@ -234,9 +236,10 @@ class HTTPTransport:
         if link.sock is None:
             link.connect()
         self._check_open()
+        own = {name: value.encode() for name, value in link.delivery.headers.items()} if link.delivery else {}
         # A server that closes its side before it has the whole body has answered, if the answer is still there.
         with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-            link.request(method, self._prefix + target, body, self._headers)
+            link.request(method, self._prefix + target, body, self._headers | own)
         return link.getresponse()
 
     def _kept(self, lane: Lane) -> _Link | None:

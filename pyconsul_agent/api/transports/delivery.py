@@ -35,9 +35,13 @@ _HANDSHAKE_ENDED = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnErro
 class Delivery:
     """One request, from the call to its answer."""
 
-    def __init__(self, url: str, lanes: Lanes, method: str, target: str, timeout: Duration | None) -> None:
+    def __init__(
+        self, url: str, lanes: Lanes, method: str, target: str, timeout: Duration | None, token: str | None = None
+    ) -> None:
         self._url, self._lanes = url, lanes
         self.method, self.target = method, target
+        self.headers = {} if token is None else {"X-Consul-Token": token}
+        """They replace those of the connection."""
         self.lane = lanes.of(method, target)
         self.was_sent = False
         """Whether the present attempt has a connection, so that the agent may have the request."""
