@@ -169,12 +169,14 @@ class API:
         with self._exchange("PUT", path, None, file) as answer:
             return Response(answer.status, answer.read(ERROR_BODY_BYTES_MAX))
 
-    def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """A request of the typed client, with the parameters of the flags. See `api.transport.BlockingTransport`."""
         shared = {name: value for name, value in self.shared_query.items() if name != "stale"}
         if shared:
             target += ("&" if "?" in target else "?") + urlencode(shared)
-        return HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout)
+        return HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout, token=token)
 
     def explain(self, error: ConsulError) -> str:
         """An error of the typed client in the words of Consul's Go client."""
