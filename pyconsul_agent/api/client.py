@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
-from typing import Any, ParamSpec, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
 
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.api.agent import LocalAgent, check_definitions, service_definition
@@ -71,7 +71,6 @@ class Calls(Group[M]):
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
-        self.kv = self._group(KV)
         for name, kind in _GROUPS.items():
             if isinstance(getattr(type(self), name, None), Group | None):  # else a program's subclass uses the name
                 setattr(self, name, self._group(kind))
@@ -125,8 +124,19 @@ class Calls(Group[M]):
         return reading(KV_PATH + escaped(LEADER_KEY.format(service)), _candidate, options, accepted=MISSING)
 
 
-class Client(Calls[Awaited]):
+if TYPE_CHECKING:
+    from pyconsul_agent.api.signatures.awaited import AwaitedCalls, AwaitedKV
+    from pyconsul_agent.api.signatures.blocking import BlockingCalls
+else:
+    AwaitedCalls, BlockingCalls = Calls[Awaited], Calls[Blocking]
+
+
+class Client(AwaitedCalls):
     """The calls for asyncio, with those that run in the background."""
+
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(caller)
+        self.kv: AwaitedKV = cast("AwaitedKV", KV(caller))
 
     def watch(
         self, read: Callable[P, Coroutine[Any, Any, T]], /, *arguments: P.args, **named: P.kwargs
@@ -210,7 +220,7 @@ class Client(Calls[Awaited]):
         )  # fmt: skip
 
 
-class BlockingClient(Calls[Blocking], blocking=True):
+class BlockingClient(BlockingCalls, blocking=True):
     """The same without asyncio. Its caller is a BlockingCaller."""
 
     def __init__(self, caller: Caller) -> None:

@@ -6,7 +6,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
-from typing import Any, SupportsIndex, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, Unpack, cast
 
 from pyconsul_agent.api.calls import (
     MISSING,
@@ -155,7 +155,13 @@ class KV(Group[M]):
         return read_tree(prefix, options)
 
 
-class BlockingKV(KV[Blocking], blocking=True):
+if TYPE_CHECKING:
+    from pyconsul_agent.api.signatures.blocking import BlockingKV as _BlockingKV
+else:
+    _BlockingKV = KV[Blocking]
+
+
+class BlockingKV(_BlockingKV, blocking=True):
     """`sync.KV`: the key-value store of `sync.Consul` and of `sync.Agent`."""
 
     awaited: KV

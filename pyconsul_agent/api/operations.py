@@ -1,12 +1,14 @@
 """One definition of an operation for async and blocking callers, in the types and at run time.
 
 An operation is a method that returns a `Call[T]`. In a group `KV[Awaited]` it is an `async def` that returns T; in
-`KV[Blocking]` it returns T itself. A `watching` method is an async generator of T, or a generator.
+`KV[Blocking]` it returns T itself. A `watching` method is an async generator of T, or a generator. Both forms are
+spelled out for editors in `signatures/`, which `scripts/reference` writes.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
@@ -118,10 +120,7 @@ def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
         return blocking_values(build(self, *arguments, **named))
 
-    for form in (awaited, blocking):
-        functools.update_wrapper(form, build)
-    cast("Any", awaited)._blocking = blocking
-    return cast("Watching[P, T]", awaited)
+    return cast("Watching[P, T]", _paired(build, awaited, blocking, is_watch=True, builds_call=False))
 
 
 def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
@@ -133,13 +132,22 @@ def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
         return blocking_values(Watch(self._caller, build(self, *arguments, **named)))
 
-    return cast("Watching[P, T]", _paired(build, awaited, blocking))
+    return cast("Watching[P, T]", _paired(build, awaited, blocking, is_watch=True))
 
 
-def _paired(build: Callable[..., Any], awaited: Any, blocking: Any) -> Any:
-    for form in (awaited, blocking):
+def _paired(
+    build: Callable[..., Any], awaited: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
+) -> Any:
+    """The awaited form, which knows the other. Both have the parameters of `build`, and their own result."""
+    signature = inspect.signature(build)
+    value: Any = signature.return_annotation.partition("[")[2].removesuffix("]")  # of `Call[T]` or `Series[T]`
+    results = (AsyncGenerator[value, None], Generator[value, None, None]) if is_watch else (value, value)
+    for form, result in zip((awaited, blocking), results, strict=True):
         functools.update_wrapper(form, build)
-        form._build = build
+        form.__signature__ = signature.replace(return_annotation=result)
+        form.__annotations__ = {**build.__annotations__, "return": result}
+        if builds_call:
+            form._build = build
     awaited._blocking = blocking
     return awaited
 

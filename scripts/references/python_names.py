@@ -98,7 +98,7 @@ def exported() -> list[type]:
 
 def signature(function: Any) -> str:
     """Parameters and result as the source spells them, without `self` and the wrapper `Call`."""
-    whole = inspect.signature(function)
+    whole = inspect.signature(inspect.unwrap(function))
     plain = [
         each.replace(annotation=Source(each.annotation) if isinstance(each.annotation, str) else each.annotation)
         for each in whole.parameters.values()

@@ -106,6 +106,7 @@ FOLDERS: dict[str, set[str]] = {
     "agent.containers": set(),
     "agent.outgoing": set(),
     "api.connect": {"api"},
+    "api.signatures": set(),
     "api.transports": {"api"},
     "cli.commands": {"cli"},
     "cli.commands.acl": {"cli"},

@@ -1,0 +1,358 @@
+# Made by scripts/reference; do not edit.
+# fmt: off
+# ruff: noqa: D204, D209, E501, I001, UP043
+"""The operations of the client in their awaited form, for editors."""
+
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from pyconsul_agent.api.acl import ACL, Grants
+from pyconsul_agent.api.acl_rows import AuthMethod, BindingRule, Policy, Role, Token
+from pyconsul_agent.api.agent import LocalAgent, LocalHealth, Member
+from pyconsul_agent.api.calls import Options, ReadOptions
+from pyconsul_agent.api.catalog import Catalog, CatalogService, NodeServices
+from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Version
+from pyconsul_agent.api.checks import Check
+from pyconsul_agent.api.client import Calls
+from pyconsul_agent.api.durations import Duration
+from pyconsul_agent.api.events import Event, Events
+from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
+from pyconsul_agent.api.kv import Entry, KV
+from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
+from pyconsul_agent.api.operations import Awaited
+from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
+from pyconsul_agent.api.queries import PreparedQuery, Queries, QueryOptions, QueryResult
+from pyconsul_agent.api.rows import Document
+from pyconsul_agent.api.sessions import Session, Sessions
+from pyconsul_agent.api.txn import Txn, TxnResult
+from typing import Literal, Unpack
+
+class AwaitedKV(KV[Awaited]):
+    """`consul.kv`: the key-value store."""
+    async def get(self, key: str, **options: Unpack[ReadOptions]) -> str | None:
+        """The text of `key`, None when there is no such key. For other values see `entry`."""
+    async def entry(self, key: str, **options: Unpack[ReadOptions]) -> Entry | None:
+        """`key` with its index, flags and session."""
+    async def entries(self, prefix: str='', *, limit: int | None=None, after: str='', **options: Unpack[ReadOptions]) -> list[Entry]:
+        """Every key that begins with `prefix`, in order; or a page: at most `limit` of those behind the key `after`."""
+    async def keys(self, prefix: str='', *, separator: str='', limit: int | None=None, after: str='', **options: Unpack[ReadOptions]) -> list[str]:
+        """The names that begin with `prefix`; with a `separator` only up to its next occurrence, as folders."""
+    async def history(self, key: str, *, limit: int=100, **options: Unpack[ReadOptions]) -> list[Version]:
+        """The last `limit` versions of `key`, oldest first. Earlier values are kept under `history.kv_prefixes`."""
+    async def rollback(self, key: str, index: int, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
+        """Make `key` what its version `index` was, as a new version. Raises NotFound if that is not kept.
+
+        False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists)."""
+    async def put(self, key: str, value: str | bytes, *, cas: int | None=None, flags: int=0, **options: Unpack[Options]) -> bool:
+        """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not."""
+    async def acquire(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:
+        """Set `key` and lock it for a session; False if another has it. `consul.lock` does all that a lock needs."""
+    async def release(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:
+        """Set `key` and unlock it; False if the session does not have it."""
+    async def delete(self, key: str, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
+        """Remove `key`; one that is not there is no error. `cas` is as in `put`."""
+    async def clear(self, prefix: str='', **options: Unpack[Options]) -> None:
+        """Remove every key that begins with `prefix`."""
+    def watch(self, key: str, **options: Unpack[ReadOptions]) -> AsyncGenerator[Entry | None, None]:
+        """`key` as it is, then at each change; None while there is none. Waits out restarts of Consul."""
+    def watch_entries(self, prefix: str='', **options: Unpack[ReadOptions]) -> AsyncGenerator[list[Entry], None]:
+        """Every key that begins with `prefix`, then all of them again at each change."""
+
+class AwaitedHealth(Health[Awaited]):
+    """`consul.health`: instances and checks."""
+    async def instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, near: str='', node_meta: Mapping[str, str] | None=None, via: Literal['service', 'connect', 'ingress']='service', **options: Unpack[ReadOptions]) -> list[Instance]:
+        """The instances that have every `tag`, the closest to the node `near` ("_agent": this one) first.
+
+        `via="connect"` gives the ports that speak mutual TLS for the service, `via="ingress"` its ingress gateways."""
+    async def service_checks(self, service: str, **options: Unpack[ReadOptions]) -> list[HealthCheck]:
+        """The checks of every instance of a service."""
+    async def node_checks(self, node: str, **options: Unpack[ReadOptions]) -> list[HealthCheck]:
+        """The checks of a node and of its services."""
+    async def checks(self, status: Status | None=None, **options: Unpack[ReadOptions]) -> list[HealthCheck]:
+        """Every check of the datacenter, or those with a status."""
+
+class AwaitedLocalAgent(LocalAgent[Awaited]):
+    """`consul.agent`. What is registered here reaches the catalog a moment later."""
+    async def register(self, name: str, *, port: int=0, address: str='', id: str='', tags: Sequence[str]=(), meta: Mapping[str, str] | None=None, checks: Sequence[Check]=(), extra: Document | None=None, **options: Unpack[Options]) -> None:
+        """Register a service until `deregister`, in place of one with the same `id` (by default the name).
+
+        `extra` has further fields by Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`."""
+    async def deregister(self, id: str, **options: Unpack[Options]) -> None:
+        """Remove a service with its checks; one that is not there is no error."""
+    async def services(self, **options: Unpack[ReadOptions]) -> Mapping[str, ServiceInfo]:
+        """Its services by ID."""
+    async def service(self, id: str, **options: Unpack[ReadOptions]) -> ServiceInfo | None:
+        """One of its services."""
+    async def health(self, id: str, **options: Unpack[ReadOptions]) -> LocalHealth | None:
+        """The health of one of its services, also without servers."""
+    async def health_by_name(self, name: str, **options: Unpack[ReadOptions]) -> list[LocalHealth]:
+        """The same for all its instances of a service."""
+    async def register_check(self, name: str, check: Check, *, service_id: str='', **options: Unpack[Options]) -> None:
+        """Add a check to a service, or without one to the node. Its ID is by default the name."""
+    async def deregister_check(self, id: str, **options: Unpack[Options]) -> None:
+        """Remove a check; one that is not there is no error."""
+    async def update_check(self, id: str, status: Status, output: str='', **options: Unpack[Options]) -> None:
+        """Set the status of a TTL check, and begin its TTL anew."""
+    async def checks(self, **options: Unpack[ReadOptions]) -> Mapping[str, HealthCheck]:
+        """Its checks by ID."""
+    async def maintenance(self, enable: bool, *, service_id: str | None=None, reason: str='', **options: Unpack[Options]) -> None:
+        """Take a service, or without one the whole node, out of discovery, or put it back."""
+    async def info(self, **options: Unpack[ReadOptions]) -> Document:
+        """Its configuration and statistics: `info["Config"]["NodeName"]`."""
+    async def host(self, **options: Unpack[ReadOptions]) -> Document:
+        """Memory, processors and disk of its machine."""
+    async def version(self, **options: Unpack[ReadOptions]) -> Document:
+        """Its version and build."""
+    async def metrics(self, **options: Unpack[ReadOptions]) -> Document:
+        """Its metrics of the last complete interval."""
+    async def members(self, *, wan: bool=False, **options: Unpack[ReadOptions]) -> list[Member]:
+        """The members of its LAN or WAN pool."""
+    async def join(self, address: str, *, wan: bool=False, **options: Unpack[Options]) -> None:
+        """Join the cluster of another agent."""
+    async def leave(self, **options: Unpack[Options]) -> None:
+        """Let it leave its cluster and end."""
+    async def force_leave(self, node: str, *, prune: bool=False, **options: Unpack[Options]) -> None:
+        """Mark a failed member as left; with `prune`, forget it."""
+    async def reload(self, **options: Unpack[Options]) -> None:
+        """Let it read its configuration again."""
+    async def set_token(self, kind: Literal['default', 'agent', 'agent_recovery', 'replication', 'config_file_service_registration'], secret: str, **options: Unpack[Options]) -> None:
+        """Give it another of its own tokens."""
+
+class AwaitedCatalog(Catalog[Awaited]):
+    """`consul.catalog`."""
+    async def datacenters(self, **options: Unpack[ReadOptions]) -> list[str]:
+        """The known datacenters, the closest first."""
+    async def nodes(self, *, near: str='', node_meta: Mapping[str, str] | None=None, **options: Unpack[ReadOptions]) -> list[Node]:
+        """Every node."""
+    async def node(self, name: str, **options: Unpack[ReadOptions]) -> NodeServices | None:
+        """A node with its services; a `filter` selects among those."""
+    async def services(self, *, node_meta: Mapping[str, str] | None=None, **options: Unpack[ReadOptions]) -> Mapping[str, tuple[str, ...]]:
+        """The names of all services, each with the tags that its instances have."""
+    async def service(self, name: str, *, tag: str | Sequence[str]='', near: str='', node_meta: Mapping[str, str] | None=None, connect: bool=False, **options: Unpack[ReadOptions]) -> list[CatalogService]:
+        """The instances of a service, healthy or not; with `connect` those that speak mutual TLS for it."""
+    async def gateway_services(self, gateway: str, **options: Unpack[ReadOptions]) -> list[Document]:
+        """The services that an ingress or terminating gateway serves."""
+    async def register(self, node: str, address: str, *, service: str='', service_id: str='', port: int=0, tags: Sequence[str]=(), meta: Mapping[str, str] | None=None, node_meta: Mapping[str, str] | None=None, status: Status | None=None, checks: Sequence[Check]=(), extra: Document | None=None, **options: Unpack[Options]) -> None:
+        """Write a node that has no agent, such as a hosted database, and a service on it.
+
+        `status` adds a check that nobody runs. `checks`, HTTP or TCP, mark the node as external, so that agents with
+        `external_checks` run them. `extra` has further fields of the request by Consul's names."""
+    async def deregister(self, node: str, *, service_id: str | None=None, check_id: str | None=None, **options: Unpack[Options]) -> None:
+        """Remove a service, a check, or with neither the node and all that it has."""
+
+class AwaitedSessions(Sessions[Awaited]):
+    """`consul.sessions`."""
+    async def create(self, name: str='', *, ttl: Duration | None=None, behavior: Literal['release', 'delete']='release', lock_delay: Duration=15.0, node: str='', node_checks: Sequence[str]=('serfHealth',), service_checks: Sequence[str]=(), **options: Unpack[Options]) -> str:
+        """The ID of a new session. It ends when a check is critical, or between one and two `ttl` after `renew`.
+
+        Its keys are then released or deleted, and cannot be acquired for `lock_delay`."""
+    async def renew(self, id: str, **options: Unpack[Options]) -> Session:
+        """Begin its TTL anew. Raises NotFound when it has ended."""
+    async def destroy(self, id: str, **options: Unpack[Options]) -> None:
+        """End it; one that has ended is no error."""
+    async def get(self, id: str, **options: Unpack[ReadOptions]) -> Session | None:
+        """One session."""
+    async def all(self, *, node: str | None=None, **options: Unpack[ReadOptions]) -> list[Session]:
+        """The sessions of the datacenter, or of one node."""
+
+class AwaitedEvents(Events[Awaited]):
+    """`consul.events`."""
+    async def fire(self, name: str, payload: str | bytes=b'', *, node: str='', service: str='', tag: str='', **options: Unpack[Options]) -> Event:
+        """Send an event to the agents whose node, services and tags match these regular expressions."""
+    async def recent(self, name: str='', **options: Unpack[ReadOptions]) -> list[Event]:
+        """The last 256 events that this agent has received, or those of them with a name; the oldest first."""
+
+class AwaitedQueries(Queries[Awaited]):
+    """`consul.queries`."""
+    async def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> str:
+        """The ID of a new query, which DNS answers as `<name>.query.consul`."""
+    async def update(self, id: str, name: str, service: str, **options: Unpack[QueryOptions]) -> None:
+        """Replace a query."""
+    async def delete(self, id: str, **options: Unpack[Options]) -> None:
+        """Remove a query."""
+    async def get(self, id: str, **options: Unpack[ReadOptions]) -> PreparedQuery | None:
+        """One query."""
+    async def all(self, **options: Unpack[ReadOptions]) -> list[PreparedQuery]:
+        """Every query."""
+    async def execute(self, query: str, *, near: str='', limit: int=0, **options: Unpack[ReadOptions]) -> QueryResult:
+        """Run a query by its ID or name. Instances come in random order unless `near` is set. Raises NotFound."""
+    async def explain(self, query: str, **options: Unpack[ReadOptions]) -> PreparedQuery:
+        """The query that a name stands for, with its template filled in. Raises NotFound."""
+
+class AwaitedACL(ACL[Awaited]):
+    """`consul.acl`."""
+    async def bootstrap(self, secret: str='', **options: Unpack[Options]) -> Token:
+        """The first management token. Works once."""
+    async def login(self, method: str, bearer_token: str, *, meta: Mapping[str, str] | None=None, **options: Unpack[Options]) -> Token:
+        """A token in exchange for a credential that an auth method accepts, such as a JWT."""
+    async def logout(self, **options: Unpack[Options]) -> None:
+        """Delete this client's token, which `login` gave."""
+    async def replication(self, **options: Unpack[ReadOptions]) -> Document:
+        """How far a secondary datacenter has copied from the primary."""
+    async def create_token(self, *, roles: Sequence[str]=(), local: bool=False, ttl: Duration | None=None, **options: Unpack[Grants]) -> Token:
+        """A new token, which expires after `ttl`. A `local` one is valid in its datacenter only."""
+    async def replace_token(self, accessor: str, *, roles: Sequence[str]=(), local: bool=False, **options: Unpack[Grants]) -> Token:
+        """Give a token other rights. Its secret and expiry stay, and `local` must be as it was."""
+    async def clone_token(self, accessor: str, *, description: str='', **options: Unpack[Options]) -> Token:
+        """A new token with the rights of this one."""
+    async def delete_token(self, accessor: str, **options: Unpack[Options]) -> None:
+        """Remove a token."""
+    async def token(self, accessor: str, **options: Unpack[ReadOptions]) -> Token | None:
+        """One token."""
+    async def own_token(self, **options: Unpack[ReadOptions]) -> Token:
+        """This client's token."""
+    async def tokens(self, *, policy_id: str='', role_id: str='', auth_method: str='', **options: Unpack[ReadOptions]) -> list[Token]:
+        """Every token, or those of a policy, a role or an auth method."""
+    async def create_policy(self, name: str, rules: str, *, description: str='', datacenters: Sequence[str]=(), **options: Unpack[Options]) -> Policy:
+        """A new policy; `rules` are HCL or JSON."""
+    async def replace_policy(self, id: str, name: str, rules: str, *, description: str='', datacenters: Sequence[str]=(), **options: Unpack[Options]) -> Policy:
+        """Set a policy anew."""
+    async def delete_policy(self, id: str, **options: Unpack[Options]) -> None:
+        """Remove a policy."""
+    async def policy(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Policy | None:
+        """One policy."""
+    async def policies(self, **options: Unpack[ReadOptions]) -> list[Policy]:
+        """Every policy, without its rules."""
+    async def templates(self, **options: Unpack[ReadOptions]) -> Document:
+        """The templated policies by name."""
+    async def preview_template(self, template: str, name: str='', **options: Unpack[Options]) -> Policy:
+        """The policy that a template gives for a name."""
+    async def create_role(self, name: str, **options: Unpack[Grants]) -> Role:
+        """A new role."""
+    async def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Role:
+        """Set a role anew."""
+    async def delete_role(self, id: str, **options: Unpack[Options]) -> None:
+        """Remove a role."""
+    async def role(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Role | None:
+        """One role."""
+    async def roles(self, **options: Unpack[ReadOptions]) -> list[Role]:
+        """Every role."""
+    async def create_auth_method(self, name: str, type: str, config: Document, *, description: str='', max_token_ttl: Duration=0, extra: Document | None=None, **options: Unpack[Options]) -> AuthMethod:
+        """A new auth method of a type such as "jwt" or "kubernetes"; `config` and `extra` have Consul's names."""
+    async def replace_auth_method(self, name: str, type: str, config: Document, *, description: str='', max_token_ttl: Duration=0, extra: Document | None=None, **options: Unpack[Options]) -> AuthMethod:
+        """Set an auth method anew."""
+    async def delete_auth_method(self, name: str, **options: Unpack[Options]) -> None:
+        """Remove an auth method with its binding rules and tokens."""
+    async def auth_method(self, name: str, **options: Unpack[ReadOptions]) -> AuthMethod | None:
+        """One auth method."""
+    async def auth_methods(self, **options: Unpack[ReadOptions]) -> list[AuthMethod]:
+        """Every auth method, without its configuration."""
+    async def create_binding_rule(self, method: str, bind_type: Literal['service', 'node', 'role', 'policy'], bind_name: str, *, selector: str='', description: str='', **options: Unpack[Options]) -> BindingRule:
+        """A new rule: logins by `method` that match `selector` get this identity, role or policy."""
+    async def replace_binding_rule(self, id: str, method: str, bind_type: Literal['service', 'node', 'role', 'policy'], bind_name: str, *, selector: str='', description: str='', **options: Unpack[Options]) -> BindingRule:
+        """Set a binding rule anew."""
+    async def delete_binding_rule(self, id: str, **options: Unpack[Options]) -> None:
+        """Remove a binding rule."""
+    async def binding_rule(self, id: str, **options: Unpack[ReadOptions]) -> BindingRule | None:
+        """One binding rule."""
+    async def binding_rules(self, method: str='', **options: Unpack[ReadOptions]) -> list[BindingRule]:
+        """Every binding rule, or those of an auth method."""
+
+class AwaitedIntentions(Intentions[Awaited]):
+    """`consul.intentions`. `put` and `delete` need Consul 1.9."""
+    async def put(self, source: str, destination: str, action: Literal['allow', 'deny'] | None=None, *, permissions: Sequence[Document]=(), description: str='', **options: Unpack[Options]) -> None:
+        """Make or replace the intention between two services: an `action`, or `permissions` by Consul's names."""
+    async def delete(self, source: str, destination: str, **options: Unpack[Options]) -> None:
+        """Remove it; one that is not there is no error."""
+    async def get(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Intention | None:
+        """The intention between exactly these names."""
+    async def all(self, **options: Unpack[ReadOptions]) -> list[Intention]:
+        """Every intention, those of higher precedence first."""
+    async def matching(self, service: str, *, by: Literal['source', 'destination']='destination', **options: Unpack[ReadOptions]) -> list[Intention]:
+        """Those that apply to a service, in the order in which they are tried."""
+    async def allows(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> bool:
+        """Whether `source` may connect to `destination`."""
+
+class AwaitedConfigEntries(ConfigEntries[Awaited]):
+    """`consul.config`. An entry is a document as `consul config write` takes it: `{"Kind": ..., "Name": ...}`."""
+    async def put(self, entry: Document, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
+        """Store an entry. With `cas` only if that is still its `ModifyIndex` (0: if it is new); False if it is not."""
+    async def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Document | None:
+        """One entry."""
+    async def all(self, kind: str, **options: Unpack[ReadOptions]) -> list[Document]:
+        """The entries of a kind."""
+    async def delete(self, kind: str, name: str, **options: Unpack[Options]) -> None:
+        """Remove an entry; one that is not there is no error."""
+    async def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Document:
+        """How the routers, splitters and resolvers of a service combine."""
+
+class AwaitedCA(CA[Awaited]):
+    """`consul.ca`: the certificate authority of the mesh."""
+    async def roots(self, **options: Unpack[ReadOptions]) -> list[Root]:
+        """The trusted roots."""
+    async def leaf(self, service: str, **options: Unpack[ReadOptions]) -> Leaf:
+        """A certificate for a service."""
+    async def configuration(self, **options: Unpack[ReadOptions]) -> Document:
+        """Its provider and settings."""
+    async def configure(self, configuration: Document, **options: Unpack[Options]) -> None:
+        """Replace them; another key or provider rotates the root."""
+
+class AwaitedOperator(Operator[Awaited]):
+    """`consul.operator`."""
+    async def leader(self, **options: Unpack[ReadOptions]) -> str | None:
+        """The raft address of the leading server, None while there is none."""
+    async def peers(self, **options: Unpack[ReadOptions]) -> list[str]:
+        """The raft addresses of the servers."""
+    async def servers(self, **options: Unpack[ReadOptions]) -> list[RaftServer]:
+        """The raft configuration."""
+    async def remove_server(self, *, id: str='', address: str='', **options: Unpack[Options]) -> None:
+        """Take a dead server out of the raft configuration, by one of both."""
+    async def transfer_leadership(self, id: str='', **options: Unpack[Options]) -> None:
+        """Let the server with this ID lead, or any other voter."""
+    async def autopilot(self, **options: Unpack[ReadOptions]) -> Document:
+        """Autopilot's configuration."""
+    async def set_autopilot(self, configuration: Document, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
+        """Replace it. With `cas` only if that is still its `ModifyIndex`; False if it is not."""
+    async def health(self, **options: Unpack[ReadOptions]) -> Document:
+        """The servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
+    async def state(self, **options: Unpack[ReadOptions]) -> Document:
+        """All that autopilot knows of the servers."""
+    async def usage(self, **options: Unpack[ReadOptions]) -> Document:
+        """Counts of nodes, services and instances, by datacenter."""
+    async def keyrings(self, **options: Unpack[ReadOptions]) -> list[Keyring]:
+        """The gossip keys of every pool."""
+    async def install_key(self, key: str, **options: Unpack[Options]) -> None:
+        """Give every member one more gossip key."""
+    async def use_key(self, key: str, **options: Unpack[Options]) -> None:
+        """Let an installed key be the one that encrypts."""
+    async def remove_key(self, key: str, **options: Unpack[Options]) -> None:
+        """Take a key that does not encrypt from every member."""
+    async def coordinates(self, node: str | None=None, **options: Unpack[ReadOptions]) -> list[Document]:
+        """The network coordinates of every node, or of one."""
+    async def wan_coordinates(self, **options: Unpack[ReadOptions]) -> list[Document]:
+        """Those of the servers of each datacenter."""
+
+class AwaitedSnapshots(Snapshots[Awaited]):
+    """`consul.snapshots`. An archive is held in memory; `consul snapshot` streams those of any size."""
+    async def save(self, **options: Unpack[ReadOptions]) -> bytes:
+        """An archive of the servers' whole state."""
+    async def restore(self, archive: bytes, **options: Unpack[Options]) -> None:
+        """Replace the whole state by that of an archive."""
+
+class AwaitedCalls(Calls[Awaited]):
+    """The groups of calls, and the few calls that most programs need."""
+    kv: AwaitedKV
+    health: AwaitedHealth
+    agent: AwaitedLocalAgent
+    catalog: AwaitedCatalog
+    sessions: AwaitedSessions
+    events: AwaitedEvents
+    queries: AwaitedQueries
+    acl: AwaitedACL
+    intentions: AwaitedIntentions
+    config: AwaitedConfigEntries
+    ca: AwaitedCA
+    operator: AwaitedOperator
+    snapshots: AwaitedSnapshots
+    async def txn(self, operations: Iterable[Txn], **options: Unpack[Options]) -> TxnResult:
+        """Apply all operations or none: `txn([Txn.put("a", "1"), Txn.delete("b")])`. Raises TransactionFailed."""
+    async def instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, **options: Unpack[ReadOptions]) -> list[Instance]:
+        """Where a service can be reached now: its passing instances, or with `passing=False` all of them."""
+    def watch_instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, **options: Unpack[ReadOptions]) -> AsyncGenerator[list[Instance], None]:
+        """The same, then again at each change. Waits out restarts of Consul."""
+    async def changes(self, index: int | None=None, *, limit: int | None=None, newest: bool=False, wait: Duration=0, **options: Unpack[ChangeOptions]) -> Changes:
+        """What changed in keys, nodes, services and checks after `index`; without one, what the journal still has.
+
+        `newest` gives the last `limit` instead of the first; `wait` is how long to wait for one. Raises ChangesGone."""
+    def watch_changes(self, index: int | None=None, **options: Unpack[ChangeOptions]) -> AsyncGenerator[Change, None]:
+        """Each change after `index`, or from now on, exactly once. Waits out outages; raises ChangesGone."""
+    async def leader(self, service: str, **options: Unpack[ReadOptions]) -> str | None:
+        """The candidate who leads now (see `leading`), None while nobody does."""
