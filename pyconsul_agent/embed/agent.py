@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.connection import checked_token
+from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import no_answer
 from pyconsul_agent.api.health import Status
@@ -26,7 +26,8 @@ from pyconsul_agent.env.timeouts import timeout as time_limit
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
-    from pyconsul_agent.api.client import Client
+    from pyconsul_agent.api.consul import Consul
+    from pyconsul_agent.api.signatures.awaited import AwaitedKV
 
 T = TypeVar("T")
 
@@ -42,17 +43,21 @@ class Agent(Described):
         self._member = Member(config, Faults(seed))
         self._thread: LoopThread | None = None
         self._caller = Caller(self)
-        self.kv: KV = KV(self._caller)
+        self.kv: AwaitedKV = cast("AwaitedKV", KV(self._caller))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} {'running' if self.is_running else 'not running'}>"
 
     @cached_property
-    def client(self) -> Client:
-        """Every call of `Consul`, with its own token and without a socket: `agent.client.catalog.nodes()`."""
-        from pyconsul_agent.api.client import Client
+    def client(self) -> Consul:
+        """A `Consul` with its own token, which reaches it without a socket: `agent.client.catalog.nodes()`."""
+        from pyconsul_agent.embed.client import EmbeddedConsul
 
-        return Client(self._caller)
+        return EmbeddedConsul(self, self._caller)
+
+    def _connection(self) -> Connection:
+        """For a client that needs a socket."""
+        return from_environment({}, self.url, self.token)
 
     # --- life ------------------------------------------------------------------------------------------------------
 

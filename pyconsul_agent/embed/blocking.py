@@ -20,7 +20,7 @@ from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.env.loop_thread import at_once
 
 if TYPE_CHECKING:
-    from pyconsul_agent.api.client import BlockingClient
+    from pyconsul_agent.api.blocking import Consul
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -95,11 +95,11 @@ class Agent(_Of[agent.Agent]):
         self.kv.awaited = twin.kv
 
     @cached_property
-    def client(self) -> BlockingClient:
-        """Every call of `sync.Consul`, with its own token and without a socket: `agent.client.catalog.nodes()`."""
-        from pyconsul_agent.api.client import BlockingClient
+    def client(self) -> Consul:
+        """A `sync.Consul` with its own token, which reaches it without a socket: `agent.client.catalog.nodes()`."""
+        from pyconsul_agent.embed.blocking_client import EmbeddedConsul
 
-        return BlockingClient(self._caller)
+        return EmbeddedConsul(self, self._caller)
 
     def __enter__(self) -> Self:
         self.start()

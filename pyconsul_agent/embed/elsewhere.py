@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from urllib.parse import quote, urlsplit
 
 from pyconsul_agent.api.calls import escaped
-from pyconsul_agent.api.connection import checked_token, from_environment
+from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.kv import TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
@@ -42,6 +42,7 @@ class RunningAgent(Agent):
         self._scheme = parts.scheme
         self._http = Address(parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
         self._token = connection.token
+        self._reached_by = connection
         self._transport = HTTPTransport(connection, idle_max=0)
         self._name = self._http.host
         self._dns_port = DNS_PORT
@@ -98,6 +99,9 @@ class RunningAgent(Agent):
         return await self._there(
             asyncio.to_thread(self._transport.send, method, target, body, timeout=limit, token=token)
         )
+
+    def _connection(self) -> Connection:
+        return self._reached_by
 
     def _service_address(self) -> str:
         return ""

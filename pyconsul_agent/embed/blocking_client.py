@@ -1,0 +1,55 @@
+"""`sync.Agent.client`: a `sync.Consul` whose requests reach an agent of this process without a socket."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, Self
+
+from pyconsul_agent.api.blocking import Consul, ServiceTLS
+from pyconsul_agent.api.caller import BlockingCaller
+from pyconsul_agent.api.client import BlockingClient
+from pyconsul_agent.api.directory import Directory
+from pyconsul_agent.api.durations import Duration
+from pyconsul_agent.api.transport import Reply
+
+if TYPE_CHECKING:
+    from pyconsul_agent.embed.blocking import Agent
+
+
+class EmbeddedConsul(Consul):
+    """It has no connection and no thread, so it need not be closed."""
+
+    _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
+
+    def __init__(self, agent: Agent, caller: BlockingCaller) -> None:
+        BlockingClient.__init__(self, caller)
+        self._agent = agent
+        self._directory = Directory(caller)
+
+    def __repr__(self) -> str:
+        return f"<sync.Consul of {self._agent!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy, or a pickle for another process, reaches the agent at its port."""
+        return Consul.of, (self._agent.awaited._connection(),)
+
+    @property
+    def url(self) -> str:
+        """See Consul."""
+        return self._agent.url
+
+    def __enter__(self) -> Self:
+        return self
+
+    def close(self) -> None:
+        """It stays usable for as long as its agent runs."""
+
+    def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
+        """See Consul."""
+        return self._agent.send(method, target, body, timeout=timeout, token=token)
+
+    def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:
+        """See Consul. Its thread reaches the agent at its port."""
+        return Consul.of(self._agent.awaited._connection()).tls(service)
