@@ -1,6 +1,6 @@
 """Fixtures for pytest: a real Consul for each test, or one for all (docs/pytest.md).
 
-pytest loads this wherever the package is installed, so it imports nothing of it until a fixture is used, and its
+pytest loads this wherever the package is installed, so it imports only its versions until a fixture is used, and its
 hooks have the form that old versions of pytest know too. A project's own fixture of the same name is left alone.
 """
 
@@ -18,16 +18,24 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from pyconsul_agent.version import CONSUL_VERSION, PRESENTABLE
+
 if TYPE_CHECKING:
     from pyconsul_agent import sync
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "url": {"metavar": "URL", "help": "run the tests against this Consul; its token is $CONSUL_HTTP_TOKEN"},
     "seed": {"metavar": "N", "type": int, "help": "the seed of all agents, as a failed test has printed it"},
+    "version": {
+        "metavar": "VERSION",
+        "help": f"the version of Consul that the agents present: {', '.join(PRESENTABLE)}",
+    },
 }
 """Each is `--pyconsul-NAME`, and also `--consul-NAME` unless the project has an option of that name."""
 URL = "pyconsul_url"
 SEED = "pyconsul_seed"
+VERSION = "pyconsul_version"
+"""Also a key of the ini file."""
 FIXTURES = ("consul", "consul_cluster", "consul_session")
 LOG_LINES = 40
 REQUESTS = 20
@@ -44,6 +52,16 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         parser.getgroup("pyconsul").addoption(f"--pyconsul-{name}", dest=f"pyconsul_{name}", default=None, **details)
     if any(name.endswith("conftest.py") for name, _ in pluginmanager.list_name_plugin()):  # by `pytest_plugins`
         _add_aliases(parser)
+    parser.addini(VERSION, OPTIONS["version"]["help"])
+    _keep_assertions(pluginmanager)
+
+
+def _keep_assertions(pluginmanager: pytest.PytestPluginManager) -> None:
+    """Keep pytest from rewriting every module of this package, as it does for a plugin: that takes seconds.
+
+    Its only public way out is a word in each module's docstring. Should this set go, tests only start slower.
+    """
+    getattr(pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("pyconsul_agent")
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -97,6 +115,32 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "consul_cluster(servers=3, clients=0, **config): arguments of `Cluster` for `consul_cluster`"
     )
+    version = _version(config)
+    if version and version not in PRESENTABLE:
+        raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE)}")
+    if config.getoption(VERSION) and config.getoption(URL):
+        raise pytest.UsageError(f"{_spelled(config, 'version')} cannot change the Consul at {_spelled(config, 'url')}")
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    """Say which Consul the tests meet: they may pass with one version and fail with another."""
+    if config.getoption(URL):
+        return f"pyconsul: the fixtures use the running Consul at {_spelled(config, 'url')}"
+    if version := _version(config):
+        return f"pyconsul: the fixtures present Consul {version}"
+    option = _spelled(config, "version")
+    return f"pyconsul: the fixtures present Consul {CONSUL_VERSION} with later additions (see {option})"
+
+
+def _version(config: pytest.Config) -> str:
+    """What the agents are to present, empty for their default."""
+    return str(config.getoption(VERSION) or config.getini(VERSION))
+
+
+def _defaults(config: pytest.Config) -> dict[str, Any]:
+    """The arguments of all agents and clusters of this run. Markers replace them."""
+    version = _version(config)
+    return {"seed": config.getoption(SEED), **({"present_version": version} if version else {})}
 
 
 # --- fixtures ---------------------------------------------------------------------------------------------------------
@@ -121,7 +165,7 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
 
     if request.config.getoption(URL):
         pytest.skip(f"{_spelled(request.config, 'url')}: it needs a cluster of its own")
-    yield from _lent(Cluster(**{"seed": request.config.getoption(SEED), **_marked(request, "consul_cluster")}))
+    yield from _lent(Cluster(**{**_defaults(request.config), **_marked(request, "consul_cluster")}))
 
 
 @pytest.fixture
@@ -174,7 +218,7 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
 
         agent = Agent.of(RunningAgent(url, os.environ))
     else:
-        agent = Agent(**{"seed": config.getoption(SEED), **keys})
+        agent = Agent(**{**_defaults(config), **keys})
     yield from _lent(agent)
 
 

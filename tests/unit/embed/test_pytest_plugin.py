@@ -325,3 +325,67 @@ def test_no_longer_patched(consul):
 """
     outcome, output = tests(code)
     assert outcome == {"passed": 4}, output
+
+
+VERSIONS = """
+import pytest
+
+def version(agent):
+    return agent.client.agent.info()["Config"]["Version"]
+
+def test_all(consul, consul_session, consul_cluster):
+    assert {version(agent) for agent in (consul, consul_session, *consul_cluster.agents)} == {%r}
+
+@pytest.mark.consul(present_version="1.10.11")
+def test_marked(consul):
+    assert version(consul) == "1.10.11"
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "version", "header"),
+    [
+        ((), "1.10.11", "1.10.11 with later additions (see --consul-version)"),
+        (("-o", "pyconsul_version=1.22"), "1.22.0", "1.22"),
+        (("-o", "pyconsul_version=1.22", "--consul-version", "1.16.4"), "1.16.4", "1.16.4"),
+    ],
+    ids=["default", "ini", "option"],
+)
+def test_the_presented_version_is_chosen_and_named_in_the_header(tests, options, version, header):
+    outcome, output = tests(VERSIONS % version, *options)
+    assert outcome == {"passed": 2}, output
+    assert f"pyconsul: the fixtures present Consul {header}\n" in output
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        (["--consul-version=1.15"], "cannot be '1.15'. Must be one of 1.10.11, 1.16.4, 1.22"),
+        (["--consul-version=1.22", "--consul-url=http://127.0.0.1:1"], "cannot change the Consul at --consul-url"),
+    ],
+    ids=["unknown", "running"],
+)
+def test_a_version_that_cannot_be_presented_is_refused(tmp_path, options, text):
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *PLUGIN, *options], cwd=tmp_path, capture_output=True, text=True, timeout=120,
+        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+    )  # fmt: skip
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR and text in done.stderr
+
+
+def test_pytest_does_not_rewrite_the_modules_of_the_installed_package(tmp_path):
+    (tmp_path / "pyconsul_agent").symlink_to(ROOT / "pyconsul_agent")
+    (info := tmp_path / "pyconsul_agent-0.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: pyconsul-agent\nVersion: 0\n")
+    (info / "RECORD").write_text("pyconsul_agent/__init__.py,,\n")
+    (info / "entry_points.txt").write_text("[pytest11]\npyconsul = pyconsul_agent.pytest_plugin\n")
+    (tmp_path / "test_it.py").write_text(
+        "import pyconsul_agent.backoff\n"
+        "def test_it():\n"
+        "    assert '@pytest_ar' in globals() and '@pytest_ar' not in vars(pyconsul_agent.backoff)\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_it.py"],
+        cwd=tmp_path, capture_output=True, text=True, timeout=120,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout

@@ -87,7 +87,7 @@ ALLOWED: dict[str, set[str]] = {
         "errors",
     },
     "sync": {"api", "embed", "env"},
-    "pytest_plugin": {"sync", "embed", "env"},
+    "pytest_plugin": {"sync", "embed", "env", "version"},
     "cli": {"api", "env", "config", "telemetry", "query", "watch", "wire", "structs", "errors", "version"},
     "cli.commands.acl": {"acl", "cli", "wire", "errors"},
     "cli.commands.connect_proxy": {"api", "cli", "proxy", "telemetry", "errors"},
