@@ -8,7 +8,7 @@ import pytest
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 PROGRAMS = [
     pytest.param(program, id=f"{page}-{number}")
-    for page in ("python", "python-client", "history")
+    for page in ("python", "python-client", "history", "recipes/from-py-consul")
     for number, program in enumerate(
         re.findall(r"^```python\n(.*?)^```$", (DOCS / f"{page}.md").read_text(), flags=re.MULTILINE | re.DOTALL), 1
     )
