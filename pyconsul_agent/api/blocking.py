@@ -14,6 +14,7 @@ from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.extras import dependencies
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.api.transports.lanes import Limits
@@ -149,8 +150,9 @@ def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]
 
 @contextmanager
 def _renewed(connection: Connection, service: str) -> Iterator[ServiceTLS]:
-    from pyconsul_agent.api import consul
-    from pyconsul_agent.env.loop_thread import LoopThread
+    with dependencies("mutual TLS"):
+        from pyconsul_agent.api import consul
+        from pyconsul_agent.env.loop_thread import LoopThread
 
     stack = AsyncExitStack()
     with closing(LoopThread(f"TLS of {service}")) as thread:

@@ -244,6 +244,10 @@ def main(
             error.filename = "standard output"
             _give_up_output()
         return context.complain(f"Error: {reason_of(error)}")
+    except ModuleNotFoundError as error:
+        from pyconsul_agent.api.extras import lack_of
+
+        return context.complain(f"Error: {lack_of('this command', error)}")
     except KeyboardInterrupt:
         return 130
 

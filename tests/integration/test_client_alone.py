@@ -1,0 +1,34 @@
+"""The package as `pip install --no-deps` leaves it: Python's option -S hides every other package."""
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from pyconsul_agent.api.extras import DEPENDENCIES
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def alone(*arguments):
+    command = [sys.executable, "-S", "-P", *arguments]
+    return subprocess.run(command, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=120)
+
+
+@pytest.mark.slow
+def test_the_blocking_client_works_and_the_rest_says_what_it_needs(consul):
+    done = alone(ROOT / "testbed" / "client_alone.py", consul.url)
+    assert (done.stdout, done.stderr) == ("the blocking client works alone\n", "")
+
+
+@pytest.mark.slow
+def test_the_command_of_the_agent_says_what_it_needs():
+    done = alone("-m", "pyconsul_agent", "agent", "-dev")
+    assert done.returncode == 1 and done.stderr.startswith("Error: this command needs ")
+
+
+def test_the_dependencies_are_those_of_the_project():
+    lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert {line.partition(">=")[0].removeprefix("google-") for line in lines if ";" not in line} == set(DEPENDENCIES)
