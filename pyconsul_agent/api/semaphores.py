@@ -55,9 +55,10 @@ class SemaphoreHold(Hold):
         return next((entry for entry in entries if entry.key == key and entry.session == self.session), None)
 
     def _token(self, entries: list[Entry]) -> int:
-        contender = self._contender(entries)
-        is_listed = self.session in self._holders(self._own_key(entries))
-        return contender.index if is_listed and contender is not None else 0
+        """The index of the list. That of the contender's key would tell only when it began to wait."""
+        entry = self._own_key(entries)
+        is_held = self.session in self._holders(entry) and self._contender(entries) is not None
+        return entry.index if is_held and entry is not None else 0
 
     def _why_not(self, entries: list[Entry]) -> str:
         return "it was taken off the list of holders" if self._contender(entries) else "its key was deleted"
@@ -76,7 +77,6 @@ class SemaphoreHold(Hold):
             if len(holders) >= self._limit:
                 return not alive.issuperset(holders)
             if await self._write(entry, [*holders, self.session], options):
-                await self._claim(self.session, options)  # its index becomes the fencing token
                 break
             entries = await self._look(self._caller, 0, self._limit_s())
         return True
