@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import os
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pyconsul_agent.api.caller import LOG, Caller
 from pyconsul_agent.api.calls import MISSING, Call, Options, command, escaped, reading, writing
@@ -322,12 +322,16 @@ class Hold(ABC):
 
     async def clean_up(self, limit_s: float = GOODBYE_S) -> bool:
         """Delete the key unless somebody holds it; False if so. Raises ConsulError."""
-        entry = self._own_key(await self._look(self._caller, 0, limit_s))
+        entry = self._own_key(await self._last_look(limit_s))
         if entry is None:
             return True
         if not self._is_unused(entry):
             return False
         return await perform_idempotent(self._caller, delete_key(self.key, entry.index, {"timeout": limit_s}))
+
+    async def _last_look(self, limit_s: float) -> list[Entry]:
+        """The keys, for a release. No later attempt follows, so the read is repeated if its connection breaks."""
+        return await perform_idempotent(self._caller, replace(self._read(), timeout_s=limit_s))
 
     def _own_key(self, entries: list[Entry]) -> Entry | None:
         """Raises LockConflict: taking it would overwrite the value."""

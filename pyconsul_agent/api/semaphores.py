@@ -102,7 +102,7 @@ class SemaphoreHold(Hold):
     async def _let_go(self, limit_s: float) -> None:
         options: Options = {"timeout": limit_s}
         for _ in range(CONFLICTS_MAX):  # else it stays on the list until others find that its session has ended
-            entry = self._own_key(await self._look(self._caller, 0, limit_s))
+            entry = self._own_key(await self._last_look(limit_s))
             holders = self._holders(entry)
             others = [holder for holder in holders if holder != self.session]
             if others == holders or await self._write(entry, others, options):

@@ -55,7 +55,7 @@ def _outside_of_anyio_scopes() -> AbstractContextManager[object]:
 
 
 async def perform_idempotent(caller: Caller, call: Call[T]) -> T:
-    """Perform a write that does no harm when it is applied twice, and once more if its connection breaks."""
+    """Perform a call that does no harm when it is applied twice, and once more if its connection breaks."""
     try:
         return await caller.perform(call)
     except RequestTimeout:
