@@ -1,0 +1,337 @@
+"""Each kind of call, on each transport, under each fault at each step: nothing is applied twice, nothing is left.
+
+No result depends on the machine's speed: only the request to a paused agent has a time-out that can run out.
+"""
+
+import asyncio
+import inspect
+import itertools
+import re
+import threading
+import types
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+
+from pyconsul_agent import Consul, ConsulError, LockTimeout, NoAnswer, NoLeader, RequestTimeout, Txn, sync
+from pyconsul_agent.api import holds, registration, watching
+from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.transport import is_blocking
+from pyconsul_agent.config.options import Limits
+from testbed.fault_proxy import DAMAGES, PAUSED, REFUSALS, FaultProxy
+
+pytestmark = pytest.mark.slow
+
+PATIENCE_S = 60.0
+PAUSE_S = 0.02
+TTL_S = 60
+FORGOTTEN_S = 660
+"""By then the agent has removed a registration that is critical."""
+LIMITS = {"http_max_conns_per_client": Limits().http_max_conns_per_client}
+"""Those of a real agent."""
+CANCELLED = "cancelled"
+REPEATABLE = r"[?&]release=|/session/|/deregister/|^DELETE|\.lock\?.*cas="
+"""Writes that locks and registrations may repeat: removals, a list's check-and-set, a session that they end."""
+NUMBERS = itertools.count()
+
+
+# --- the kinds of calls, written once for both forms ------------------------------------------------------------------
+
+
+async def got(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+async def read(client, run):
+    assert await got(client.kv.get("given")) == "1"
+
+
+async def watch(client, run):
+    values = client.kv.watch("given")
+    advance = anext if inspect.isasyncgen(values) else next
+    assert [(await got(advance(values))).text for _ in range(2)] == ["1", "2"]
+
+
+async def write(client, run):
+    assert await got(client.kv.put(run.name, "1"))
+
+
+async def check_and_set(client, run):
+    assert await got(client.kv.put(run.name, "1", cas=0))
+
+
+async def transaction(client, run):
+    await got(client.txn([Txn.put(run.name, "1", cas=0)]))
+
+
+async def session(client, run):
+    assert await got(client.sessions.create(run.name))
+
+
+async def within(block, run):
+    async with AsyncExitStack() as stack:
+        await got(stack.enter_async_context(block) if hasattr(block, "__aenter__") else stack.enter_context(block))
+        run.has_entered = True
+
+
+async def lock(client, run):
+    await within(client.lock(run.name, ttl=TTL_S, timeout=run.timeout, delete_key=True), run)
+
+
+async def semaphore(client, run):
+    await within(client.semaphore(run.name, 1, ttl=TTL_S, timeout=run.timeout, delete_key=True), run)
+
+
+async def registered(client, run):
+    await within(client.registered(run.name, ttl=TTL_S), run)
+
+
+WRITES = (write, check_and_set, transaction, session)
+BLOCKS = (lock, semaphore, registered)
+KINDS = (read, watch, *WRITES, *BLOCKS)
+FAULTS = (*REFUSALS, *DAMAGES, PAUSED, CANCELLED)
+TABLE = [
+    *itertools.product(KINDS, ("asyncio", "blocking"), FAULTS),
+    *itertools.product(KINDS, ["embedded"], [CANCELLED]),  # it has no connection; without a leader see below
+]
+
+
+# --- one run with one fault -------------------------------------------------------------------------------------------
+
+
+class Interrupt(BaseException):
+    """What cancels a blocking program, as KeyboardInterrupt does."""
+
+
+class Run:
+    """One use of a client, with `fault` at its step `number`: a request, or for a cancellation an `await`."""
+
+    def __init__(self, agent, kind, fault=None, number=-1, timeout=None):
+        self.agent, self.kind, self.fault, self.timeout = agent, kind, fault, timeout
+        self.name = f"run-{next(NUMBERS):05}"
+        self.steps_left = number
+        self.has_entered = self.was_hit = self.was_hit_leaving = False
+        self.error = None
+        self.proxy, self.delivered = None, []
+
+    def step(self):
+        """Whether the fault is due now."""
+        self.steps_left -= 1
+        if self.steps_left == -1:
+            self.was_hit, self.was_hit_leaving = True, self.has_entered
+        return self.steps_left == -1
+
+    def prepare(self, target):
+        """The options of a request that is about to be sent."""
+        if is_blocking(target):
+            self.agent.kv.put("given", "2")
+        is_local = target.startswith("/v1/agent/") and self.fault in ("no-leader", "leader-lost")
+        if self.fault not in (None, CANCELLED) and not is_local and self.step():
+            return {"timeout": PAUSE_S if self.fault == PAUSED else PATIENCE_S, "token": self.proxy.arm(self.fault)}
+        return {"timeout": PATIENCE_S}
+
+    def is_background(self, target):
+        """A held lock's watch of its key, which may or may not be sent before the release."""
+        return is_blocking(target) and self.kind is not watch
+
+    async def by_asyncio(self, url):
+        run = self
+
+        class Steered(Consul):
+            async def send(self, method, target, body=b"", *, timeout=None):
+                if run.is_background(target):
+                    return await super().send(method, target, body)
+                try:
+                    return await super().send(method, target, body, **run.prepare(target))
+                except RequestTimeout:
+                    await run.proxy.resume()
+                    raise
+
+        async with Steered(url) as client:
+            await self.in_a_task(client)
+
+    async def by_embedded(self, url):
+        agent, run = self.agent.awaited, self
+
+        class Steered(Consul):
+            async def send(self, method, target, body=b"", *, timeout=None):
+                options = {} if run.is_background(target) else run.prepare(target)
+                return await agent.client.send(method, target, body, **options)
+
+        await self.in_a_task(Steered(url))
+
+    async def by_blocking(self, url):
+        run, loop = self, asyncio.get_running_loop()
+
+        class Steered(sync.Consul):
+            def send(self, method, target, body=b"", *, timeout=None):
+                if run.is_background(target):
+                    return super().send(method, target, body)
+                run.interrupt_if_due()
+                try:
+                    reply = super().send(method, target, body, **run.prepare(target))
+                except RequestTimeout:
+                    asyncio.run_coroutine_threadsafe(run.proxy.resume(), loop).result()
+                    raise
+                run.interrupt_if_due()
+                return reply
+
+        def use():
+            with Steered(url) as client:
+                try:
+                    finish(self.kind(client, self))
+                except (ConsulError, Interrupt) as error:
+                    self.error = error
+
+        with ThreadPoolExecutor(1) as pool:
+            await loop.run_in_executor(pool, use)
+
+    def interrupt_if_due(self):
+        if self.fault == CANCELLED and self.step():
+            raise Interrupt
+
+    async def in_a_task(self, client):
+        async def use():
+            await self.stepwise(self.kind(client, self))
+
+        (self.error,) = await asyncio.gather(use(), return_exceptions=True)
+        if not isinstance(self.error, ConsulError | asyncio.CancelledError | None):
+            raise self.error
+
+    @types.coroutine
+    def stepwise(self, work):
+        """`await work`, with a step at each of its suspensions."""
+        thrown = None
+        with suppress(StopIteration):
+            while True:
+                awaited = work.send(None) if thrown is None else work.throw(thrown)
+                if self.fault == CANCELLED and self.step():
+                    asyncio.current_task().cancel()
+                try:
+                    thrown = yield awaited
+                except BaseException as error:
+                    thrown = error
+
+    async def perform(self, transport):
+        """Use a new client, and return when its connections, threads and tasks have ended."""
+        threads, tasks = set(threading.enumerate()), asyncio.all_tasks()
+        async with asyncio.timeout(PATIENCE_S), FaultProxy(self.agent.http) as self.proxy:
+            await getattr(self, f"by_{transport}")(self.proxy.url)
+            while self.proxy.connections or set(threading.enumerate()) - threads or asyncio.all_tasks() - tasks:
+                await asyncio.sleep(0.001)
+        self.delivered = [
+            (f"{method} {target}", body) for method, target, body in self.proxy.delivered if method != "GET"
+        ]
+
+
+# --- what must hold afterwards ----------------------------------------------------------------------------------------
+
+
+def made_in(agent, name):
+    """The keys, sessions and services whose names begin so."""
+    client = agent.client
+    names = [*client.kv.keys(), *(each.name for each in client.sessions.all()), *client.agent.services()]
+    return [each for each in names if each.startswith(name)]
+
+
+def assert_outcome(run):
+    """An error is raised only where the fault cannot be waited out, and is of its kind."""
+    if not run.was_hit or run.fault == "429":
+        assert run.error is None
+    elif run.fault == CANCELLED:
+        assert isinstance(run.error, asyncio.CancelledError | Interrupt)
+    elif run.kind in (watch, lock, semaphore) or run.was_hit_leaving or run.fault == "dropped-after":
+        assert run.error is None
+    else:
+        kinds = {"no-leader": NoLeader, "leader-lost": NoLeader, PAUSED: RequestTimeout}
+        assert isinstance(run.error, kinds.get(run.fault, NoAnswer)) or (run.kind is read and run.error is None)
+    assert run.error is not None or run.has_entered == (run.kind in BLOCKS)
+
+
+def assert_applied_once(run):
+    if run.kind in BLOCKS:
+        sent = Counter(request for request in run.delivered if not re.search(REPEATABLE, request[0]))
+        assert max(sent.values(), default=0) <= 1
+        return
+    made = made_in(run.agent, run.name)
+    assert len(run.delivered) <= len(made) <= 1
+    if run.error is None:
+        assert len(made) == (run.kind in WRITES)
+    elif isinstance(run.error, ConsulError):
+        assert run.error.outcome_unknown or not made
+
+
+def assert_nothing_left(run):
+    """A release that Consul cannot take, or that is itself interrupted, is left to the TTL. A free key may stay."""
+    if run.kind not in BLOCKS:
+        return
+    is_prevented = run.fault in ("no-leader", "leader-lost", PAUSED) or isinstance(run.error, Interrupt)
+    if run.was_hit_leaving and is_prevented and made_in(run.agent, run.name):
+        run.agent.advance(TTL_S + FORGOTTEN_S if run.kind is registered else 2 * TTL_S + 1)
+        for key in (run.name, f"{run.name}/.lock"):
+            entry = run.agent.kv.entry(key)
+            if entry is not None and not entry.session:
+                run.agent.kv.delete(key)
+    assert made_in(run.agent, run.name) == []
+
+
+def clear(agent):
+    agent.kv.clear("run-")
+    agent.kv.put("given", "1")
+    for each in agent.client.sessions.all():
+        agent.client.sessions.destroy(each.id)
+    for each in agent.client.agent.services():
+        agent.client.agent.deregister(each)
+
+
+@pytest.fixture(autouse=True)
+def without_real_time(monkeypatch):
+    """Pauses after a failure are short, and a cancelled caller waits for its write however slow the machine is."""
+    monkeypatch.setattr(holds, "DELAYED_S", 0.001)
+    monkeypatch.setattr(watching, "PAUSE_S", 0.001)
+    for module in (holds, registration):
+        monkeypatch.setattr(module, "IN_FLIGHT_S", PATIENCE_S)
+
+
+@pytest.fixture(scope="module")
+def agent():
+    with sync.Agent(limits=LIMITS) as started:
+        yield started
+
+
+@pytest.mark.parametrize(("kind", "transport", "fault"), TABLE, ids=lambda each: getattr(each, "__name__", each))
+async def test_nothing_is_applied_twice_and_nothing_is_left(agent, kind, transport, fault):
+    for number in itertools.count():
+        clear(agent)
+        run = Run(agent, kind, fault, number)
+        await run.perform(transport)
+        print(f"step {number}: {run.error!r} after {[line for line, _ in run.delivered]}")
+        assert_outcome(run)
+        assert_applied_once(run)
+        assert_nothing_left(run)
+        if not run.was_hit:
+            break
+    assert number > 0 or (kind is registered and fault in ("no-leader", "leader-lost")), "the agent answers itself"
+
+
+@pytest.mark.parametrize("transport", ["asyncio", "blocking", "embedded"])
+async def test_a_cluster_that_has_no_leader_is_left_as_it_was(transport):
+    with sync.Cluster(limits=LIMITS, performance={"rpc_hold_timeout": "1ms"}) as cluster:
+        alone = next(server for server in cluster.servers if not server.is_leader)
+        cluster.partition(alone)
+        cluster.advance("30s")
+        errors = {}
+        for kind in (read, *WRITES, *BLOCKS):
+            run = Run(alone, kind, timeout=0)
+            await run.perform(transport)
+            errors[kind] = type(run.error)
+        cluster.heal()
+        cluster.until_leader()
+        assert errors == {
+            **dict.fromkeys((read, *WRITES), NoLeader),
+            **dict.fromkeys((lock, semaphore), LockTimeout),
+            registered: type(None),
+        }
+        assert made_in(alone, "run-") == []
