@@ -34,6 +34,8 @@ LIMITS = {"http_max_conns_per_client": Limits().http_max_conns_per_client}
 CANCELLED = "cancelled"
 REPEATABLE = r"[?&]release=|/session/|/deregister/|^DELETE|\.lock\?.*cas="
 """Writes that locks and registrations may repeat: removals, a list's check-and-set, a session that they end."""
+FIRST = ("GET", "/v1/status/leader")
+"""Leaves a kept connection: HTTP libraries repeat a request that fails on one."""
 NUMBERS = itertools.count()
 
 
@@ -150,6 +152,7 @@ class Run:
                     raise
 
         async with Steered(url) as client:
+            await Consul.send(client, *FIRST)
             await self.in_a_task(client)
 
     async def by_embedded(self, url):
@@ -180,6 +183,7 @@ class Run:
 
         def use():
             with Steered(url) as client:
+                sync.Consul.send(client, *FIRST)
                 try:
                     finish(self.kind(client, self))
                 except (ConsulError, Interrupt) as error:
@@ -263,27 +267,22 @@ def assert_applied_once(run):
         assert run.error.outcome_unknown or not made
 
 
-def assert_nothing_left(run):
-    """A release that Consul cannot take, or that is itself interrupted, is left to the TTL. A free key may stay."""
-    if run.kind not in BLOCKS:
-        return
+def is_left_to_the_ttl(run):
+    """Whether Consul could not take the release, or the release itself was interrupted."""
     is_prevented = run.fault in ("no-leader", "leader-lost", PAUSED) or isinstance(run.error, Interrupt)
-    if run.was_hit_leaving and is_prevented and made_in(run.agent, run.name):
-        run.agent.advance(TTL_S + FORGOTTEN_S if run.kind is registered else 2 * TTL_S + 1)
-        for key in (run.name, f"{run.name}/.lock"):
-            entry = run.agent.kv.entry(key)
-            if entry is not None and not entry.session:
-                run.agent.kv.delete(key)
-    assert made_in(run.agent, run.name) == []
+    return run.was_hit_leaving and is_prevented
 
 
-def clear(agent):
-    agent.kv.clear("run-")
-    agent.kv.put("given", "1")
-    for each in agent.client.sessions.all():
-        agent.client.sessions.destroy(each.id)
-    for each in agent.client.agent.services():
-        agent.client.agent.deregister(each)
+def assert_nothing_left(agent, runs):
+    """At once, or else after the TTL. Only in that case a key may stay, which is free."""
+    late = [run for run in runs if made_in(agent, run.name)]
+    assert [run.name for run in late if not is_left_to_the_ttl(run)] == []
+    if late:
+        agent.advance(TTL_S + FORGOTTEN_S if late[0].kind is registered else 2 * TTL_S + 1)
+    for run in late:
+        assert made_in(agent, run.name) in ([], [run.name] if run.kind is lock else [f"{run.name}/.lock"])
+        assert not any(entry.session for entry in agent.kv.entries(run.name))
+        assert not any(each.name.startswith(run.name) for each in agent.client.sessions.all())
 
 
 @pytest.fixture(autouse=True)
@@ -303,16 +302,18 @@ def agent():
 
 @pytest.mark.parametrize(("kind", "transport", "fault"), TABLE, ids=lambda each: getattr(each, "__name__", each))
 async def test_nothing_is_applied_twice_and_nothing_is_left(agent, kind, transport, fault):
+    runs = []
     for number in itertools.count():
-        clear(agent)
-        run = Run(agent, kind, fault, number)
+        agent.kv.put("given", "1")
+        runs.append(run := Run(agent, kind, fault, number))
         await run.perform(transport)
-        print(f"step {number}: {run.error!r} after {[line for line, _ in run.delivered]}")
+        print(f"step {number}, {run.name}: {run.error!r} after {[line for line, _ in run.delivered]}")
         assert_outcome(run)
         assert_applied_once(run)
-        assert_nothing_left(run)
         if not run.was_hit:
             break
+    if kind in BLOCKS:
+        assert_nothing_left(agent, runs)
     assert number > 0 or (kind is registered and fault in ("no-leader", "leader-lost")), "the agent answers itself"
 
 
