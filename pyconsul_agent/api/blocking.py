@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.extras import dependencies
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.api.transports.lanes import Limits
@@ -87,9 +88,12 @@ class Consul(BlockingClient):
         self._transport.close()
         self._directory.close()
 
-    def send(self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None) -> Reply:
+    def send(
+        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+    ) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
-        return self._transport.send(method, target, body, timeout=limit_of(target, timeout, self._timeout_s))
+        limit = limit_of(target, timeout, self._timeout_s)
+        return self._transport.send(method, target, body, timeout=limit, token=checked_token(token))
 
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""
@@ -146,8 +150,9 @@ def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]
 
 @contextmanager
 def _renewed(connection: Connection, service: str) -> Iterator[ServiceTLS]:
-    from pyconsul_agent.api import consul
-    from pyconsul_agent.env.loop_thread import LoopThread
+    with dependencies("mutual TLS"):
+        from pyconsul_agent.api import consul
+        from pyconsul_agent.env.loop_thread import LoopThread
 
     stack = AsyncExitStack()
     with closing(LoopThread(f"TLS of {service}")) as thread:
