@@ -152,7 +152,8 @@ class BlockingDirectory(Directory):
     _caller: BlockingCaller
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._caller, self._connection)
+        """The copy in a pickled session has a client that nobody can close, so it starts no thread."""
+        return Directory, (self._caller, self._connection)
 
     def _owner(self) -> Hashable:
         return os.getpid()
