@@ -16,7 +16,6 @@ from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.agent.watches import Answer, Watches, understood
 from pyconsul_agent.app import insight, parts, xds
-from pyconsul_agent.app.auto_reload import reload_when_changed
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.joins import Joins, missing_servers
@@ -210,6 +209,8 @@ class Agent:
             roots = self._cache.prefetch(CA_ROOTS, DCSpecificRequest(datacenter=options.datacenter))
             self._tasks.start(roots, "first CA roots")
         if options.auto_reload_config:
+            from pyconsul_agent.app.auto_reload import reload_when_changed
+
             self._tasks.start(reload_when_changed(self._on_disk, self.request_reload), "auto reload")
         if not options.disable_coordinates:
             self._tasks.start(

@@ -20,7 +20,7 @@ from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import DecodeError, NoLeader, NotLeader, RaftError, RPCError, Unsent
-from pyconsul_agent.runtime.rpc.equal_replies import EqualReplies
+from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import AsksPeer, decode_call

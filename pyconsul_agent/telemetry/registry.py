@@ -21,7 +21,6 @@ from typing import Any, Protocol
 
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import record
-from pyconsul_agent.telemetry import prometheus as text_format
 from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, Recent, Ticks
 
 INTERVAL_S = 10
@@ -255,6 +254,8 @@ class Registry:
 
     def prometheus(self) -> str:
         """Everything since the start in Prometheus's text format."""
+        from pyconsul_agent.telemetry import prometheus as text_format
+
         oldest = self._now().start - (self.retention_s or math.inf)
         families = {
             text_format.plain_name(f"{self._prefix}.{each.name}"): text_format.Family(each.kind, each.help)

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.server.leader.absence import UNKNOWN_S_MIN
 from pyconsul_agent.server.leader.loop import RECONCILE_INTERVAL_S
+from pyconsul_agent.server.leader.session_ttl import UNKNOWN_S_MIN
 from pyconsul_agent.structs.raft import Suffrage
 from tests.sim.test_cluster import another_leader, run_example
 

@@ -11,7 +11,7 @@ import pytest
 
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.http.server import compression
-from pyconsul_agent.runtime.rpc import equal_replies
+from pyconsul_agent.runtime.rpc import decoded_replies
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.sim.http_client import read_answer
 from pyconsul_agent.wire.go import gojson
@@ -43,7 +43,7 @@ def work(monkeypatch):
     count(compression.zlib, "compressobj", "deflate", lambda *_: True)
     count(gojson, "encode", "json", lambda made, *_: len(made) > 5000)
     count(gojson, "pieces", "json", lambda *_: True)
-    count(equal_replies, "decode_in_steps", "decode", lambda made, form, data: len(data) > 5000)
+    count(decoded_replies, "decode_in_steps", "decode", lambda made, form, data: len(data) > 5000)
     return counts
 
 

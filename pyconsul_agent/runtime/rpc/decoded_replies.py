@@ -1,4 +1,4 @@
-"""Cache of decoded replies: a read whose reply has the bytes of last time is not decoded again."""
+"""Caches of decoded replies: bytes that were decoded a moment ago are not decoded again."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ from copy import copy
 from typing import Any, TypeVar
 
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.recent import Recent
 from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.plain_reads import KeptReply
+from pyconsul_agent.wire.sliced import decode_in_steps
 
 ReplyT = TypeVar("ReplyT")
 
@@ -17,6 +20,9 @@ REPLY_BYTES_MIN = 512
 """Shorter ones are decoded faster than they are kept."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_MAX = 64
+EQUAL_BYTES_MIN = 4096
+EQUAL_BYTES_MAX = 4 * 1024 * 1024
+"""Of all replies to blocking queries that are kept, as they came. A longer one is decoded for each caller."""
 
 
 class DecodedReplies:
@@ -39,3 +45,29 @@ class DecodedReplies:
         reply = msgpack.decode(method.reply, data)
         self._replies.put((method.name, body), (KeptReply(data, getattr(reply, "last_contact", 0)), reply))
         return reply
+
+
+class EqualReplies:
+    """Replies to blocking queries, by their bytes: one change answers the calls of many tokens at the same time."""
+
+    def __init__(self) -> None:
+        self._replies = Recent[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
+
+    async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+        """The reply `data` to `request`, in slices if it is large. Raises DecodeError."""
+        blocks = method.is_shared and bool(getattr(request, "min_query_index", 0))
+        if not (blocks or self.has(method, data)) or not EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX:
+            return await paced(decode_in_steps(method.reply, data))
+        reply: ReplyT = await self._replies.once(
+            (method.name, data), lambda: paced(decode_in_steps(method.reply, data)), lambda _: len(data)
+        )
+        return reply
+
+    def has(self, method: Method[Any, Any], data: bytes) -> bool:
+        """Whether this reply is kept, as it mostly is when `shared_waits` asks a second time."""
+        is_likely = self._replies.size and EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX
+        return bool(is_likely) and (method.name, data) in self._replies
+
+    def clear(self) -> None:
+        """Keep nothing."""
+        self._replies.clear()

@@ -16,9 +16,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, RPCError
-from pyconsul_agent.runtime.rpc.decoded_replies import DecodedReplies
+from pyconsul_agent.runtime.rpc.decoded_replies import DecodedReplies, EqualReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.runtime.rpc.equal_replies import EqualReplies
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.structs.base import seconds

@@ -70,7 +70,7 @@ class Autopilot:
         config: Callable[[], AutopilotConfig],
         has_sessions: Callable[[str], bool] = lambda node: False,
     ) -> None:
-        """`has_sessions` says whether a node has sessions that outlive its failure (absence.py)."""
+        """`has_sessions` says whether a node has sessions that outlive its failure (`session_ttl`)."""
         self._raft = raft
         self._membership = membership
         self._pool = pool

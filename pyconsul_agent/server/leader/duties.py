@@ -12,14 +12,13 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.leader.absence import lasting_sessions
 from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
 from pyconsul_agent.server.leader.entries import establish_entries
 from pyconsul_agent.server.leader.features import Features
 from pyconsul_agent.server.leader.intentions import IntentionMigration, establish_intentions
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
-from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
+from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.methods import Offered
 from pyconsul_agent.server.seams import Proposer

@@ -13,9 +13,9 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_of
-from pyconsul_agent.server.leader.absence import SERF_CHECK as SERF_CHECK
-from pyconsul_agent.server.leader.absence import patience_s
 from pyconsul_agent.server.leader.addresses import moved
+from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
+from pyconsul_agent.server.leader.session_ttl import patience_s
 from pyconsul_agent.server.seams import Measure, Membership, Proposer, unmeasured
 from pyconsul_agent.state.store import Store, check_key, service_key
 from pyconsul_agent.state.table import fold

@@ -1,4 +1,9 @@
-"""Sessions that nobody renews end. Only the leader counts; a new leader gives every session its full time again."""
+"""Sessions that nobody renews end. Only the leader counts; a new leader gives every session its full time again.
+
+Deregistering a node ends all its sessions. So the leader does not, of its own accord, take a node for gone while it has
+one that does not ask for `serfHealth` (P10): neither a failed server that autopilot removes, nor a node that this
+leader's gossip has not met.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +16,17 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Measure, Proposer, unmeasured
-from pyconsul_agent.state.store import Store, row_id
+from pyconsul_agent.state.store import Store, row_id, session_checks
+from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.requests import SessionRequest
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
+SERF_CHECK = "serfHealth"
+UNKNOWN_S_MIN = 300.0
+"""A node that gossip does not know is waited for at least so long, also for a session without TTL."""
 TTL_FACTOR = 2
 """A session lives this many of its TTLs without renewal."""
 
@@ -31,6 +40,17 @@ def lifetime_s(session: Session) -> float:
         return TTL_FACTOR * seconds(parse_duration(session.ttl)) if session.ttl else 0.0
     except ValueError:
         return 0.0
+
+
+def lasting_sessions(store: Store, node: str) -> list[Session]:
+    """The sessions of a node that its failure does not end."""
+    sessions = store.tables.sessions.lookup("node", fold(node))
+    return [each for each in sessions if fold(SERF_CHECK) not in map(fold, session_checks(each))]
+
+
+def patience_s(store: Store, node: str) -> float:
+    """How long a node that gossip does not know stays in the catalog. It may be away, or have left unheard."""
+    return max((max(UNKNOWN_S_MIN, lifetime_s(each)) for each in lasting_sessions(store, node)), default=0.0)
 
 
 class SessionTimers:
