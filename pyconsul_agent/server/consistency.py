@@ -17,6 +17,7 @@ import contextlib
 import random
 from collections.abc import Callable
 
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader, RaftError, RPCError
 from pyconsul_agent.server.seams import Leadership
@@ -38,18 +39,17 @@ class LeaderWait:
     def __init__(self, draw: random.Random, timeout_s: float = HOLD_TIMEOUT_S) -> None:
         self.timeout_s = timeout_s
         self._draw = draw
-        self._news = asyncio.Event()
+        self.notifier = Notifier()
 
     def news(self) -> None:
         """Another leader is known, or this one has become ready: calls that wait for one look again at once."""
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        self.notifier.notify()
 
-    async def pause(self) -> None:
-        """Wait for news, or for a random time."""
+    async def pause(self, seen: int) -> None:
+        """Wait for news after version `seen` of `notifier`, or for a random time."""
         with contextlib.suppress(TimeoutError):
             async with timeout(self._draw.uniform(0.0, self.timeout_s / JITTER_FRACTION)):
-                await self._news.wait()
+                await self.notifier.after(seen)
 
 
 class Consistency:
@@ -92,4 +92,4 @@ class Consistency:
         while not self.ready():
             if loop.time() >= deadline:
                 raise RPCError(netrpc.NOT_READY_FOR_CONSISTENT_READS)
-            await self._wait.pause()
+            await self._wait.pause(self._wait.notifier.version)

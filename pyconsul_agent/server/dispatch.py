@@ -285,6 +285,7 @@ class Dispatcher:
         while True:
             if self._is_leaving():
                 raise NoLeader
+            seen = self._wait.notifier.version
             try:
                 if self._leadership.is_leader:
                     return await self._as_leader(endpoint, request)
@@ -300,7 +301,7 @@ class Dispatcher:
             first_failure = now if first_failure is None else first_failure
             if now - first_failure >= self._wait.timeout_s:
                 raise failure
-            await self._wait.pause()
+            await self._wait.pause(seen)
 
     async def _as_leader(self, endpoint: Endpoint, request: Any) -> Any:
         """Run the endpoint here. Raises NotProven when a read cannot be proven current: nothing was answered.

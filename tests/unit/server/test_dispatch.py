@@ -270,6 +270,20 @@ def test_news_of_a_leader_end_the_wait_at_once():
         assert 2.0 <= waited < 2.001
 
 
+def test_news_of_a_leader_that_come_while_the_old_one_is_asked_are_not_lost():
+    leadership = following()
+    server = Server(leadership)
+
+    async def to_leader(name, body):
+        leadership.is_leader = True
+        server.wait.news()
+        raise NoLeader
+
+    server.forwards.to_leader = to_leader
+    reply, waited = call(server, KVS_GET, GET)
+    assert (reply.index, waited) == (42, 0)
+
+
 def test_leader_that_gossip_does_not_know_is_waited_for_and_named():
     error, waited = call(Server(following(), LeaderNotTracked()), KVS_GET, GET)
     assert str(error) == "Raft leader not found in server lookup mapping"
