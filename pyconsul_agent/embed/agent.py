@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.connection import Connection, checked_token, from_environment
+from pyconsul_agent.api.connection import checked_token
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import no_answer
 from pyconsul_agent.api.health import Status
@@ -53,11 +53,7 @@ class Agent(Described):
         """A `Consul` with its own token, which reaches it without a socket: `agent.client.catalog.nodes()`."""
         from pyconsul_agent.embed.client import EmbeddedConsul
 
-        return EmbeddedConsul(self, self._caller)
-
-    def _connection(self) -> Connection:
-        """For a client that needs a socket."""
-        return from_environment({}, self.url, self.token)
+        return EmbeddedConsul(self, self, self._caller)
 
     # --- life ------------------------------------------------------------------------------------------------------
 

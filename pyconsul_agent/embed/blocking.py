@@ -99,7 +99,7 @@ class Agent(_Of[agent.Agent]):
         """A `sync.Consul` with its own token, which reaches it without a socket: `agent.client.catalog.nodes()`."""
         from pyconsul_agent.embed.blocking_client import EmbeddedConsul
 
-        return EmbeddedConsul(self, self._caller)
+        return EmbeddedConsul(self.awaited, self._caller)
 
     def __enter__(self) -> Self:
         self.start()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from pyconsul_agent.api.blocking import Consul, ServiceTLS
 from pyconsul_agent.api.caller import BlockingCaller
@@ -11,9 +11,7 @@ from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply
-
-if TYPE_CHECKING:
-    from pyconsul_agent.embed.blocking import Agent
+from pyconsul_agent.embed.described import Described
 
 
 class EmbeddedConsul(Consul):
@@ -21,9 +19,9 @@ class EmbeddedConsul(Consul):
 
     _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
 
-    def __init__(self, agent: Agent, caller: BlockingCaller) -> None:
+    def __init__(self, agent: Described, caller: BlockingCaller) -> None:
         BlockingClient.__init__(self, caller)
-        self._agent = agent
+        self._agent, self._direct = agent, caller.transport
         self._directory = Directory(caller)
 
     def __repr__(self) -> str:
@@ -31,7 +29,7 @@ class EmbeddedConsul(Consul):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy, or a pickle for another process, reaches the agent at its port."""
-        return Consul.of, (self._agent.awaited._connection(),)
+        return Consul.of, (self._agent._connection(),)
 
     @property
     def url(self) -> str:
@@ -48,8 +46,8 @@ class EmbeddedConsul(Consul):
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """See Consul."""
-        return self._agent.send(method, target, body, timeout=timeout, token=token)
+        return self._direct.send(method, target, body, timeout=timeout, token=token)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:
         """See Consul. Its thread reaches the agent at its port."""
-        return Consul.of(self._agent.awaited._connection()).tls(service)
+        return Consul.of(self._agent._connection()).tls(service)

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 from pyconsul_agent.api.consul import Consul
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import Reply
-
-if TYPE_CHECKING:
-    from pyconsul_agent.embed.agent import Agent
+from pyconsul_agent.api.transport import Reply, Transport
+from pyconsul_agent.embed.described import Described
 
 
 class EmbeddedConsul(Consul):
@@ -20,9 +18,9 @@ class EmbeddedConsul(Consul):
 
     _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
 
-    def __init__(self, agent: Agent, caller: Caller) -> None:
+    def __init__(self, agent: Described, transport: Transport, caller: Caller) -> None:
         Client.__init__(self, caller)
-        self._agent = agent
+        self._agent, self._direct = agent, transport
         self._directory = Directory(caller)
 
     def __repr__(self) -> str:
@@ -43,4 +41,4 @@ class EmbeddedConsul(Consul):
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """See Consul."""
-        return await self._agent.send(method, target, body, timeout=timeout, token=token)
+        return await self._direct.send(method, target, body, timeout=timeout, token=token)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.embed.member import Member
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.errors import ConsulError
@@ -69,6 +70,10 @@ class Described:
         """The token of its own requests: `acl.tokens.initial_management` of its configuration, else `default`."""
         tokens = self._member.running().options.acl.tokens
         return tokens.initial_management or tokens.default
+
+    def _connection(self) -> Connection:
+        """For a client that needs a socket."""
+        return from_environment({}, self.url, self.token)
 
     @property
     def env(self) -> dict[str, str]:
