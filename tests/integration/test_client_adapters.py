@@ -143,6 +143,7 @@ def test_a_pickled_session_still_finds_services(client, instance):
         session.mount("http://", client.requests_adapter())
         with pickle.loads(pickle.dumps(session)) as copy:
             assert copy.get(URL, timeout=30).status_code == 200
+            copy.get_adapter(URL)._directory._caller.transport.close()  # else its watch runs on for ten minutes
 
 
 def test_any_request_goes_on_while_no_connection_is_made(send, instance):
