@@ -42,7 +42,8 @@ class FaultProxy:
     def __init__(self, agent):
         self.delivered = []
         """Method, target and body of each request that the agent got."""
-        self.connections = 0
+        self.connections = set()
+        """The task of each open one. Once its client has gone, nothing else keeps it from the collector."""
         self._agent = agent
         self._fault = None
         self._resumed = asyncio.Event()
@@ -68,13 +69,13 @@ class FaultProxy:
             await self._late
 
     async def _serve(self, reader, writer):
-        self.connections += 1
+        self.connections.add(asyncio.current_task())
         try:
             with closing(writer), suppress(*GONE):
                 while await self._pass_on(reader, writer):
                     pass
         finally:
-            self.connections -= 1
+            self.connections.remove(asyncio.current_task())
 
     async def _pass_on(self, reader, writer):
         """One request. Whether its connection stays open."""
