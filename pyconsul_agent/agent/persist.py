@@ -155,6 +155,7 @@ class Persistence:
         self._worker = worker
         self._log = log
         self._unwritten: dict[str, _Change] = {}
+        self._is_writable = False
         self._states: dict[str, TTLState] = {}
         self._written = 0
         self._failures: list[tuple[_Change, OSError]] = []
@@ -242,6 +243,7 @@ class Persistence:
         try:
             body = self._object(path)
             state = TTLState(str(body["CheckID"]), str(body["Status"]), str(body["Output"]), int(body["Expires"]))
+            self._require_writable(path)
         except OSError as error:
             self._log.error("Unreadable check state ignored", path=path, error=str(error))
             return None
@@ -259,7 +261,7 @@ class Persistence:
             return
         path, data = f"{self._dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})
         try:
-            await self._worker(lambda: self._files.write_atomic(path, data, mode=0o600, sync=False, sync_folder=False))
+            await self._worker(lambda: _write_status(self._files, path, data))
         except OSError as error:
             self._log.warn("Statuses of checks cannot be kept on disk", path=path, error=str(error))
 
@@ -269,10 +271,17 @@ class Persistence:
         try:
             if self._dir and self._files.exists(path):
                 body = self._object(path)
+                self._require_writable(path)
                 return int(body["Written"]), dict(body["Statuses"])
         except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             self._log.warn("Unreadable statuses of checks ignored", path=path, error=str(error))
         return 0, {}
+
+    def _require_writable(self, path: str) -> None:
+        """Raises OSError for a file of statuses that cannot be written: a later status may have been lost so."""
+        if not self._is_writable and path not in self._unwritten:
+            self._files.write_atomic(path, self._files.read(path), mode=0o600, sync=False, sync_folder=False)
+            self._is_writable = True
 
     def services(self) -> list[SavedService]:
         """Every service that was kept; corrupt files are named in the log and set aside."""
@@ -378,9 +387,11 @@ def _write_files(files: Files, batch: Mapping[str, _Change]) -> dict[str, OSErro
         try:
             if change.data is not None:
                 _make_folder(files, folder)
-                files.write_atomic(path, change.data, mode=0o600, sync=change.sync, sync_folder=False)
                 if change.sync:
+                    files.write_atomic(path, change.data, mode=0o600, sync=True, sync_folder=False)
                     touched.setdefault(folder, []).append(path)
+                else:
+                    _write_status(files, path, change.data)
             elif files.exists(path):
                 files.remove(path)
         except OSError as error:
@@ -391,6 +402,16 @@ def _write_files(files: Files, batch: Mapping[str, _Change]) -> dict[str, OSErro
         except OSError as error:
             failed |= dict.fromkeys(paths, error)
     return failed
+
+
+def _write_status(files: Files, path: str, data: bytes) -> None:
+    """Replace a file of statuses, or else remove it: the next start must not take the former ones. Raises OSError."""
+    try:
+        files.write_atomic(path, data, mode=0o600, sync=False, sync_folder=False)
+    except OSError:
+        if files.exists(path):
+            files.remove(path)
+        raise
 
 
 def _make_folder(files: Files, folder: str) -> None:

@@ -1,6 +1,7 @@
 """A client agent that restarts within seconds keeps its passing instances, and nothing that it has not seen pass."""
 
 import asyncio
+import errno
 
 import pytest
 
@@ -119,6 +120,27 @@ def test_the_first_result_ends_a_kept_status_whatever_the_thresholds():
         assert not await passing(run)
         await restart(run)
         assert await statuses(run) == {"service:web": "critical"}
+
+    with_web(scenario)
+
+
+@pytest.mark.parametrize("trouble", ["full", "read-only"])
+def test_a_status_that_the_disk_did_not_take_leaves_no_older_one_behind(trouble):
+    async def scenario(run, web):
+        disk = run.nodes["client1"].host.disk
+        await register(run, "service", {"name": "web", "check": {**CHECK, "interval": "3s"}})
+        await register(run, "check", {"name": "beat", "ttl": "5m"})
+        await send(run, "/v1/agent/check/pass/beat", node="client1")
+        await asyncio.sleep(25)
+        assert set((await statuses(run)).values()) == {"passing"}
+        disk.full, web.status = True, 500
+        if trouble == "read-only":
+            disk.fail("remove", errno.EROFS, count=100)
+        await run.ask("client1", "PUT", "/v1/agent/check/fail/beat")
+        await asyncio.sleep(8)
+        disk.full = trouble == "read-only"
+        await restart(run)
+        assert set((await statuses(run)).values()) == {"critical"}
 
     with_web(scenario)
 
