@@ -209,7 +209,7 @@ MUTANTS = (
     Mutant("query_gives_up_a_turn_before_it_registers", "server/blocking.py", "            if basis.watch is not None:\n", "            await asyncio.sleep(0)\n            if basis.watch is not None:\n", "watchers"),
     Mutant("subscription_clears_its_event_after_sending", "server/subscribe.py", "            await _send_all(reader.take(), send)\n", "            await _send_all(reader.take(), send)\n            await sleep(0)\n            reader.changed.clear()\n", "watchers"),
     Mutant("renamed_instance_leaves_unseen", "state/indexes.py", "    catalog.SERVICES: _instance,\n", "", "watchers"),
-    Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied() if now < self._restored_until else 0", "return 0", "watchers"),
+    Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied() if", "return 0 if", "watchers"),
     # --- the journal of changes ---------------------------------------------------------------------------------
     Mutant("journal_takes_replayed_keys_again", "server/history/journal.py", "if new.modify_index > self._known:", "if True:", "journal"),
     Mutant("journal_takes_replayed_transactions_again", "server/history/journal.py", "        if index > self._known:\n            room", "        if True:\n            room", "journal"),

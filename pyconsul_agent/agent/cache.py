@@ -39,6 +39,7 @@ from pyconsul_agent.structs.methods import (
     Method,
 )
 from pyconsul_agent.structs.requests import (
+    LOST_INDEX_WAIT_S,
     PreparedQueryExecuteRequest,
     QueryMeta,
     QueryOptions,
@@ -226,6 +227,8 @@ class Cache:
         wait_s = seconds(request.max_query_time) or WAIT_DEFAULT_S
         deadline = asyncio.get_running_loop().time() + wait_s
         while True:
+            if slot.entry.valid and slot.entry.index < request.min_query_index <= slot.entry.highest_index:
+                deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             try:
                 # Only what is there may be given when the time is over; the first fetch has the call's own time-out.
                 async with timeout_at(deadline if slot.entry.valid else None):

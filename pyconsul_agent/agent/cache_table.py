@@ -96,8 +96,7 @@ class Entry:
         if not self.valid:
             return False
         if self.refreshed:
-            known = asked.min_query_index
-            return known < self.index or self.index < known <= self.highest_index
+            return not 0 < asked.min_query_index >= self.index
         if asked.must_revalidate if first else self.error is not None:
             # compat: when a revalidation fails, 1.10 gives the old value without saying so.
             return False

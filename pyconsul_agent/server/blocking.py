@@ -18,13 +18,12 @@ from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, fill, seconds
-from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
+from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, QueryMeta, QueryOptions
 from pyconsul_agent.structs.slices import Steps, rows_in
 
 JITTER_FRACTION = 16
 AFTER_RESTORE_S = 60.0
-"""How long a watcher that was between two requests at a restore is told that its index is gone. Not for ever: a client
-that makes its indexes up would ask in a circle."""
+"""For so long after a restore, a query with an index that is gone waits only `LOST_INDEX_WAIT_S`."""
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -111,8 +110,8 @@ class Blocking:
         applied: Callable[[], int] = lambda: 0,
     ) -> None:
         self._applied = applied
-        self._replacements = store.replacements
         self._restored_until = 0.0
+        store.on_replaced = self._restored
         self._basis = basis
         self._store = store
         self._consistency = consistency
@@ -153,7 +152,7 @@ class Blocking:
             if threshold.passed(max(1, reply.index), found(reply)) or not waits or self._basis(options.token) != basis:
                 return self.finish(reply)
             if max(1, reply.index, basis.changed_at) < options.min_query_index <= self._restored_index():
-                return self.finish(reply)
+                deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
             sleeper = _Sleeper(self._wakes, rows_in(reply))
@@ -179,10 +178,10 @@ class Blocking:
 
         compat: Consul ends only the queries that wait at that moment; one that comes just after it sleeps.
         """
-        now = asyncio.get_running_loop().time()
-        if self._replacements != self._store.replacements:
-            self._replacements, self._restored_until = self._store.replacements, now + AFTER_RESTORE_S
-        return self._applied() if now < self._restored_until else 0
+        return self._applied() if asyncio.get_running_loop().time() < self._restored_until else 0
+
+    def _restored(self) -> None:
+        self._restored_until = asyncio.get_running_loop().time() + AFTER_RESTORE_S
 
     def deadline(self, options: QueryOptions) -> float:
         """Until when a read that begins now may wait, by the loop's clock."""

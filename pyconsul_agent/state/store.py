@@ -7,6 +7,7 @@ raft.md#state-store-rules` tells them. Nothing here knows a clock: times come in
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from copy import copy
 from dataclasses import field
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -337,8 +338,8 @@ class Store:
         self.recorder: Recorder | None = None
         self.generation = 0
         """Counts restores."""
-        self.replacements = 0
-        """Counts the restores that took the place of some state, as that of a server's start does not."""
+        self.on_replaced: Callable[[], None] | None = None
+        """Hears of a restore that takes the place of some state, as that of a server's start does not."""
         self._versions = {KV: 0, CATALOG: 0}
         self._open = False
 
@@ -399,7 +400,8 @@ class Store:
     def restore(self, fresh: Store) -> None:
         """Become what `fresh` holds and wake every watcher."""
         assert not self._open
-        self.replacements += bool(self.tables.index.rows)
+        if self.on_replaced is not None and self.tables.index.rows:
+            self.on_replaced()
         self.tables = fresh.tables
         self.lock_delays.clear()
         self.generation += 1

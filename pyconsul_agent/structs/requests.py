@@ -30,6 +30,8 @@ from pyconsul_agent.structs.txn import TxnError, TxnOp, TxnResult
 
 WAIT_DEFAULT, WAIT_MAX = Duration(300_000_000_000), Duration(600_000_000_000)
 """How long a blocking query waits that does not say, and at most, unless the configuration says otherwise."""
+LOST_INDEX_WAIT_S = 1.0
+"""The wait on an index that a restore has taken back. Not zero: a client may go on asking with its highest index."""
 
 
 @struct

@@ -194,12 +194,13 @@ async def test_a_blocking_read_ends_when_a_restore_lowers_the_index(cache, serve
 
 
 @scenario()
-async def test_a_blocking_read_that_comes_after_a_restore_is_told_the_lower_index_at_once(cache, servers):
+async def test_a_blocking_read_that_comes_after_a_restore_is_told_the_lower_index_after_a_second(cache, servers):
     await nodes(cache)
     await asyncio.sleep(2)
     servers.write(3)
     await asyncio.sleep(2)
-    assert (await asyncio.wait_for(nodes(cache, min_query_index=5), 0.1))[0] == "n3"
+    assert (await nodes(cache, min_query_index=5))[0] == "n3"
+    assert asyncio.get_running_loop().time() == 5
     for index in (3, 6):  # its own, and one that it never had
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(nodes(cache, min_query_index=index), 60)
@@ -210,7 +211,7 @@ async def test_the_successor_of_an_entry_knows_which_indexes_a_restore_has_taken
     await nodes(cache)
     await nodes(cache, service_name="another")
     servers.write(3)
-    assert (await asyncio.wait_for(nodes(cache, min_query_index=5), 0.1))[0] == "n3"
+    assert (await asyncio.wait_for(nodes(cache, min_query_index=5), 1.1))[0] == "n3"
 
 
 @scenario()

@@ -148,11 +148,11 @@ def test_a_restore_wakes_every_read():
 
 
 @pytest.mark.parametrize(
-    ("had_state", "index", "at_once"),
+    ("had_state", "index", "soon"),
     [(True, 9, True), (True, 5, False), (True, 13, False), (False, 9, False)],
     ids=["taken back", "restored", "not yet applied", "at the start"],
 )
-def test_a_read_that_comes_just_after_a_restore_does_not_wait_on_an_index_that_is_gone(had_state, index, at_once):
+def test_a_read_that_comes_just_after_a_restore_does_not_wait_on_an_index_that_is_gone(had_state, index, soon):
     async def scenario():
         bench, saved, loop = Bench(applied=lambda: 12), Bench(), asyncio.get_running_loop()
         saved.put(5)
@@ -163,9 +163,9 @@ def test_a_read_that_comes_just_after_a_restore_does_not_wait_on_an_index_that_i
         first = loop.time()
         await asyncio.sleep(AFTER_RESTORE_S)
         await bench.get(min_query_index=index)
-        return first == 0, loop.time() - first > 300
+        return 1 <= first < 2, loop.time() - first > 300
 
-    assert run(scenario()) == (at_once, True)
+    assert run(scenario()) == (soon, True)
 
 
 def test_a_cancelled_read_leaves_no_watch_behind():
