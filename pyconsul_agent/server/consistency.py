@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable
 
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.timeouts import Timeout, timeout
 from pyconsul_agent.errors import NoLeader, RaftError, RPCError
 from pyconsul_agent.server.seams import Leadership
 from pyconsul_agent.structs.requests import QueryOptions
@@ -40,10 +40,19 @@ class LeaderWait:
         self.timeout_s = timeout_s
         self._draw = draw
         self.notifier = Notifier()
+        self.forwarded: dict[Timeout, str] = {}
+        """The limits of blocking queries that wait at a leader, each with that leader's address."""
 
     def news(self) -> None:
         """Another leader is known, or this one has become ready: calls that wait for one look again at once."""
         self.notifier.notify()
+
+    def leader_is(self, address: str) -> None:
+        """As `news`. Queries that wait at another server end: a leader that is replaced may be silent for long."""
+        self.news()
+        for limit in [limit for limit, asked in self.forwarded.items() if address not in ("", asked)]:
+            del self.forwarded[limit]
+            limit.reschedule(asyncio.get_running_loop().time())
 
     async def pause(self, seen: int) -> None:
         """Wait for news after version `seen` of `notifier`, or for a random time."""

@@ -19,6 +19,7 @@ from typing import Any, Protocol, TypeVar
 from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NoLeader, NotLeader, RaftError, RPCError, Unsent
 from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
@@ -290,7 +291,11 @@ class Dispatcher:
                 if self._leadership.is_leader:
                     return await self._as_leader(endpoint, request)
                 body = _encoded(request, body)
-                return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
+                if not (endpoint.method.is_read and request.min_query_index):
+                    return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
+                if (reply := await self._waited_at_leader(endpoint.method.name, body)) is not None:
+                    return _Remote(reply)
+                continue
             except (LeaderNotTracked, Unsent) as error:  # unsent: the leader has died, and raft does not know yet
                 failure: RPCError = error
             except RPCError as error:
@@ -302,6 +307,20 @@ class Dispatcher:
             if now - first_failure >= self._wait.timeout_s:
                 raise failure
             await self._wait.pause(seen)
+
+    async def _waited_at_leader(self, name: str, body: bytes) -> bytes | None:
+        """The leader's reply to a blocking query; None when another server leads meanwhile."""
+        limit = timeout(None)
+        try:
+            async with limit:
+                self._wait.forwarded[limit] = self._leadership.leader_address
+                return await self._forwarder.to_leader(name, body)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            return None
+        finally:
+            self._wait.forwarded.pop(limit, None)
 
     async def _as_leader(self, endpoint: Endpoint, request: Any) -> Any:
         """Run the endpoint here. Raises NotProven when a read cannot be proven current: nothing was answered.

@@ -254,7 +254,7 @@ class ServerNode(ServerDelegate):
 
     def _leader_changed(self, address: str, id_: str) -> None:
         self._leader_watch.leader_changed(address)
-        self._leader_wait.news()
+        self._leader_wait.leader_is(address)
 
     def _server_moved(self, info: ServerInfo) -> None:
         """Gossip knows a (new) address of a server: old sessions to it are dropped, and raft need not wait."""

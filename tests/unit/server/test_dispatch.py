@@ -284,6 +284,27 @@ def test_news_of_a_leader_that_come_while_the_old_one_is_asked_are_not_lost():
     assert (reply.index, waited) == (42, 0)
 
 
+def test_a_blocking_query_leaves_a_silent_leader_as_soon_as_another_one_is_known():
+    leadership = following()
+    server = Server(leadership)
+
+    async def silent(name, body):
+        await asyncio.sleep(600)
+
+    def elected():
+        leadership.is_leader = True
+        server.wait.leader_is("10.0.0.1:8300")
+
+    async def main():
+        loop, server.forwards.to_leader = asyncio.get_running_loop(), silent
+        loop.call_later(10, server.wait.leader_is, "")
+        loop.call_later(20, elected)
+        return await server.timed(server.dispatcher.call(KVS_GET, replace(GET, min_query_index=41)))
+
+    reply, waited = run(main())
+    assert (reply.index, round(waited), server.wait.forwarded) == (42, 20, {})
+
+
 def test_leader_that_gossip_does_not_know_is_waited_for_and_named():
     error, waited = call(Server(following(), LeaderNotTracked()), KVS_GET, GET)
     assert str(error) == "Raft leader not found in server lookup mapping"
