@@ -163,6 +163,7 @@ def test_a_survivor_that_was_restarted_fails_at_once_and_denies_nothing(use_cach
             await asyncio.sleep(pause_s)
             for name in (left.name,) if use_cache else (left.name, "client1"):
                 await fails_at_once(run, name)
+                assert (await ask(run, name, "consul.", "NS")).rcode == dns.SERVFAIL
         for node in run.cluster.servers:
             if not node.running:
                 node.start()

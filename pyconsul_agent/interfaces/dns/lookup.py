@@ -390,7 +390,12 @@ class Lookups:
 
     async def _apex(self, query: Query, plan: plans.Apex, depth: int) -> Outcome:
         zone = self._zone(query)
-        servers = await self._name_servers(zone, depth)
+        try:
+            servers = await self._name_servers(zone, depth)
+        except Failed as failure:
+            if plan.type != SOA and failure.rcode == SERVFAIL:  # compat: Consul says that there are none
+                raise
+            servers = Built([], [])
         asked = query.name or ""
         if self.config.presented.dns_answers_in_asked_domain and plan.type == SOA and asked.lower() == zone:
             servers = Built([record._replace(name=asked) for record in servers.answers], servers.additional)
@@ -403,12 +408,9 @@ class Lookups:
         return outcome
 
     async def _name_servers(self, zone: str, depth: int) -> Built:
-        """The NS records of a zone and their glue; none when the servers cannot be found."""
+        """The NS records of a zone and their glue. Raises Failed."""
         config = plans.under(zone, self.config)
-        try:
-            rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
-        except Failed:
-            return Built([], [])
+        rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
         nodes = resolve.name_servers(self._shuffled(rows))
         found = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
         return resolve.name_server_records(

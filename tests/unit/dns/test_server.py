@@ -166,7 +166,7 @@ def test_errors_of_the_catalog_become_rcodes(error, rcode):
         assert [record.type for record in reply.authority] == ([dns.SOA] if rcode == dns.NXDOMAIN else [])
         assert reply.flags & dns.AA
         apex = await setup.ask("consul.", "NS")
-        assert (apex.rcode, apex.answers) == (dns.NOERROR, [])
+        assert (apex.rcode, apex.answers) == (dns.SERVFAIL if rcode == dns.SERVFAIL else dns.NOERROR, [])
 
 
 def test_a_reply_older_than_max_stale_is_asked_again_from_the_leader():
