@@ -30,6 +30,9 @@ from pyconsul_agent.wire import msgpack
 SERF_CHECK_NAME = "Serf Health Status"
 ALIVE_OUTPUT = "Agent alive and reachable"
 FAILED_OUTPUT = "Agent not live or unreachable"
+UNKNOWN_NODE = (
+    "a node that gossip does not know keeps its sessions for a while; if it has gone, PUT /v1/catalog/deregister"
+)
 
 
 class AutopilotTrigger(Protocol):
@@ -96,6 +99,7 @@ class Reconciler:
         elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
             # compat: Consul deregisters it at once, which ends its sessions before their TTL.
             self._log.event("member_failed", name=node.node)
+            self._log.warn(UNKNOWN_NODE, node=node.node, wait=f"{patience_s(self._store(), node.node):.0f}s")
             await self._mark_failed(node.node, node.id, node.address)
 
     async def event(self, kind: MemberEventKind, member: Member) -> None:
