@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import shlex
 import ssl
@@ -45,6 +46,7 @@ SYNC_S = 30
 KEYS = dict.fromkeys("bc", "cg8StVXbQJ0gPvMd9o7yrg==")
 """Archives whose gossip was encrypted, and that have no configuration beside them."""
 NEVER_REWRITTEN = ("/v1/kv", "/v1/acl", "/v1/config", "/v1/session", "/v1/query", "/v1/connect/intentions")
+FLOAT32_EPSILON = 2**-23
 ROOTS = "/v1/connect/ca/roots"
 RETIRED_ROOTS_S = 700 * 86_400
 """A CA forgets a retired root after two lives of a leaf, which are a year each in these archives."""
@@ -105,6 +107,8 @@ def holds(now: Any, then: Any) -> bool:
         return isinstance(now, dict) and all(name in now and holds(now[name], value) for name, value in then.items())
     if isinstance(then, list):
         return isinstance(now, list) and len(now) == len(then) and all(map(holds, now, then))
+    if isinstance(now, float) and isinstance(then, float):  # releases showed a split's weight with more digits
+        return math.isclose(now, then, rel_tol=FLOAT32_EPSILON)
     return bool(now == then)
 
 

@@ -11,10 +11,12 @@ b'{"a":"\\u003cx\\u003e","b":1}'
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import json
 import math
 import re
+import struct
 import typing
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -22,7 +24,7 @@ from typing import Any, cast
 
 from pyconsul_agent import patterns
 from pyconsul_agent.records import compile_function
-from pyconsul_agent.structs.base import Duration, GoTime, written_if
+from pyconsul_agent.structs.base import Duration, Float32, GoTime, written_if
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, batches, rows_in
 from pyconsul_agent.wire.go.gotypes import format_duration, format_time
@@ -167,6 +169,16 @@ def _plain_float(value: float) -> Any:
     return value if text == repr(value) and "e" not in text else _Number(text)
 
 
+def _plain_single(value: float) -> Any:
+    """A float32 with the fewest digits that identify it."""
+    with contextlib.suppress(OverflowError):  # it was never stored in four bytes
+        stored = struct.pack("<f", value)
+        for digits in range(1, 10):
+            if struct.pack("<f", shorter := float(f"{value:.{digits}g}")) == stored:
+                return _plain_float(shorter)
+    return _plain_float(float(value))
+
+
 def _dump_fast(plain: Any) -> bytes | None:
     """By orjson; None where it is absent or meets a Number."""
     if orjson is None:
@@ -240,6 +252,7 @@ def _renderer(kind: Any) -> Render:
         return format_time
     hints = typing.get_type_hints(kind)
     names: dict[str, Any] = {"render": render, "utf8": _utf8, "as_key": _render_key, "duration": format_duration}
+    names["single"] = _plain_single
     lines = ["result = {}"]
     for field in dataclasses.fields(kind):
         if field.metadata.get("json_hidden"):
@@ -249,6 +262,8 @@ def _renderer(kind: Any) -> Render:
             shown = f"duration({item})"
         elif hint in (int, bool, Duration):
             shown = item
+        elif hint is Float32:
+            shown = f"single({item})"
         elif hint is str:
             shown = f"{item} if {item}.isascii() else utf8({item})"
         else:
