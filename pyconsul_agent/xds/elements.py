@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 
+from pyconsul_agent import patterns
 from pyconsul_agent.structs.config_entry import IngressService
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination, ServiceRouteHTTPMatch, ServiceSplit
 from pyconsul_agent.structs.intention import IntentionHTTPPermission
@@ -15,6 +16,8 @@ BY_ADS: Document = {"ads": {}, "resource_api_version": "V3"}
 CONNECT_TIMEOUT_NS = 5_000_000_000
 PORT_MAX = 65535
 HTTP_PROXY = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+_PERCENT = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::\d+)?%)?")
+"""In a header's value: a doubled `%`, a variable such as `%REQ(x-id):8%`, or one that stands alone."""
 
 
 def by_ads(settings: Settings) -> Document:
@@ -73,6 +76,11 @@ def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> l
     return found
 
 
+def _header_value(value: str) -> str:
+    """Envoy rejects a `%` that begins no variable, unless it is doubled. compat: Consul sends it as it is."""
+    return _PERCENT.sub(lambda found: "%%" if found[0] == "%" else found[0], value)
+
+
 def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit) -> Document:
     """The fields of a virtual host, a route or a weighted cluster that change headers."""
     found: Document = {}
@@ -80,7 +88,7 @@ def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit
         if changes is not None:
             found[f"{side}_headers_to_remove"] = list(changes.remove or ())
             found[f"{side}_headers_to_add"] = [
-                {"header": {"key": name, "value": value}, "append_action": action}
+                {"header": {"key": name, "value": _header_value(value)}, "append_action": action}
                 for given, action in (
                     (changes.add, "APPEND_IF_EXISTS_OR_ADD"),
                     (changes.set, "OVERWRITE_IF_EXISTS_OR_ADD"),

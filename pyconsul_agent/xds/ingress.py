@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from pyconsul_agent.structs.catalog import GatewayService, Upstream
@@ -75,12 +75,16 @@ def _http(
 ) -> tuple[list[Document], list[Document]]:
     """Services share one filter chain and its routes, except those with a certificate of their own."""
     chains, tables, shared = [], [], []
+    domains = _domains(upstreams)
+    server_names: set[str] = set()
     for resolved in upstreams:
         name = resolved.upstream.destination_name
+        if not domains[name]:
+            continue
         service = _service(given, name) or IngressService()
         host = {
             "name": name,
-            "domains": _domains(resolved.upstream),
+            "domains": domains[name],
             "routes": outbound.route_rows(resolved.chain),
             **elements.header_changes(service),
         }
@@ -89,8 +93,10 @@ def _http(
             continue
         if not service.hosts:
             raise ValueError(f"service {name} has a certificate but no hosts")
+        match = {"server_names": _unseen((each.partition(":")[0] for each in service.hosts), server_names)}
+        if not match["server_names"]:  # a chain without any would match all
+            continue
         tables.append({"name": f"{given.port}_{name}", "virtual_hosts": [host]})
-        match = {"server_names": list(dict.fromkeys(each.partition(":")[0] for each in service.hosts))}
         socket = _listener_tls(snapshot, given, service.tls.sds)
         chains.append({**_http_chain(snapshot, given, f"{given.port}_{name}", socket), "filter_chain_match": match})
     if shared:
@@ -105,11 +111,29 @@ def _http_chain(snapshot: ProxySnapshot, given: IngressListener, routes: str, so
     return {"filters": [forward], "transport_socket": socket}
 
 
-def _domains(upstream: Upstream) -> list[str]:
-    """Clients send the port with the host, unless it is the usual one. `*:port` would win over other wildcards."""
-    hosts = upstream.ingress_hosts or (f"{upstream.destination_name}.ingress.*",)
-    with_port = (f"{host}:{upstream.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD)
-    return list(dict.fromkeys([*hosts, *with_port]))
+def _domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[str]]:
+    """By service. Envoy rejects a table that has a domain twice, so a host that was given wins over a derived one.
+
+    Clients send the port with the host, unless it is the usual one. `*:port` would win over other wildcards.
+    """
+    seen: set[str] = set()
+    every = [resolved.upstream for resolved in upstreams]
+    found = {each.destination_name: _unseen(each.ingress_hosts or (), seen) for each in every}
+    for each in every:
+        hosts = each.ingress_hosts or (f"{each.destination_name}.ingress.*",)
+        with_port = (f"{host}:{each.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD)
+        found[each.destination_name] += _unseen([*hosts, *with_port], seen)
+    return found
+
+
+def _unseen(hosts: Iterable[str], seen: set[str]) -> list[str]:
+    """Those hosts that are not in `seen` in any letter case; they are added to it."""
+    fresh = []
+    for host in hosts:
+        if host.lower() not in seen:
+            seen.add(host.lower())
+            fresh.append(host)
+    return fresh
 
 
 def _listener_tls(

@@ -44,6 +44,27 @@ def test_an_ingress_gateway_follows_its_entry_and_names_a_missing_service_once()
     simulate(scenario)
 
 
+def test_an_ingress_gateway_gets_no_domain_twice_and_no_stray_percent_sign():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, EDGE)
+        await api.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
+        headers = {"Set": {"a": "100%", "b": "%REQ(x-id):8% of 5%%", "c": "caf%C3%A9"}}
+        services = [
+            {"Name": "api", "Hosts": ["shop.test", "Shop.Test"], "RequestHeaders": headers},
+            {"Name": "web", "Hosts": ["shop.test:80"]},
+        ]
+        await api.ok(CONFIG, {**EDGE, "Listeners": [{"Port": 80, "Protocol": "http", "Services": services}]})
+        async with subscribed(site, api, proxy="edge", kind=xds.ROUTES, more=bytes_field(3, b"80")) as stream:
+            table = stream.held["80"]
+        assert (table.lower().count("shop.test"), table.count("shop.test:80")) == (2, 1)
+        assert table.index("shop.test:80") > table.index("web")
+        for value in (b"100%%", b"%REQ(x-id):8% of 5%%", b"caf%%C3%%A9"):
+            assert bytes_field(2, value).decode() in table
+
+    simulate(scenario)
+
+
 def test_a_gateway_whose_service_is_redirected_to_a_peer_gets_no_local_endpoints():
     async def scenario(site):
         api = await site.server(**ON)
