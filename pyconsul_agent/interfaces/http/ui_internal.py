@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -25,6 +26,7 @@ from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.catalog import GatewayService
 from pyconsul_agent.structs.health import CheckServiceNode, NodeInfo, ServiceInfo
 from pyconsul_agent.structs.intention import IntentionDecisionSummary
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
@@ -100,8 +102,9 @@ class InternalUI(ServerHandlers):
         """Every service, its instances and checks counted."""
         fields = self._fields(request)
         reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
-        datacenter = datacenter_of(request, self._defaults)
-        return self._answer(await paced(summaries(reply.nodes or (), datacenter, later=self._later)), request, reply)
+        found = await paced(summaries(reply.nodes or (), later=self._later))
+        await paced(_note_gateways(found, reply.gateways or ()))
+        return self._answer(found, request, reply)
 
     async def health_summary(self, request: Request) -> Response:
         """Every service with its failing instances, the failing checks of nodes, and whether the token sees all."""
@@ -143,7 +146,8 @@ class InternalUI(ServerHandlers):
             if row.service is not None
         ]
         datacenter = datacenter_of(request, self._defaults)
-        found = await paced(summaries(rows, datacenter, later=self._later))
+        linked = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
+        found = await paced(summaries(rows, later=self._later, also=linked))
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
         nodes: dict[str, list[str]] = {}
         for row in rows:
@@ -152,7 +156,7 @@ class InternalUI(ServerHandlers):
         for each in found:
             del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
             if not self._later:  # compat: 1.10 names a node once for each instance
-                each["Nodes"] = sorted(nodes.get(each["Name"], ()))
+                each["Nodes"] = sorted(nodes.get(each["Name"], ())) or None
             if known := addresses.get(each["Name"]):
                 each["GatewayConfig"] = Ordered(Addresses=list(known))
         return self._answer(found, request, reply)
@@ -175,18 +179,15 @@ class InternalUI(ServerHandlers):
         kind = request.query.get("kind")
         if kind not in ("", "ingress-gateway"):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
-        datacenter = datacenter_of(request, self._defaults)
         asked = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
         reply = await self._ask(methods.INTERNAL_SERVICE_TOPOLOGY, asked)
         found = reply.service_topology or ServiceTopology()
         shown = Ordered(
             Protocol=found.metrics_protocol,
             TransparentProxy=found.transparent_proxy,
-            Upstreams=_neighbors(
-                found.upstreams, found.upstream_sources, found.upstream_decisions, datacenter, self._later
-            ),
+            Upstreams=_neighbors(found.upstreams, found.upstream_sources, found.upstream_decisions, self._later),
             Downstreams=_neighbors(
-                found.downstreams, found.downstream_sources, found.downstream_decisions, datacenter, self._later
+                found.downstreams, found.downstream_sources, found.downstream_decisions, self._later
             ),
             FilteredByACLs=reply.filtered_by_acls,
         )
@@ -249,26 +250,44 @@ def node_json(row: NodeInfo) -> NodeInfo:
     return replace(row, services=row.services or (), checks=row.checks or ())
 
 
-def summaries(rows: Sequence[CheckServiceNode], datacenter: str, *, later: bool = False) -> Steps[list[Ordered]]:
-    """Instances summed up by service, in the order of names."""
-    by_name: dict[str, list[CheckServiceNode]] = {}
-    proxied: set[str] = set()
+def summaries(
+    rows: Sequence[CheckServiceNode], *, later: bool = False, also: Iterable[str] = ()
+) -> Steps[list[Ordered]]:
+    """Instances summed up by service, in the order of names. Those of proxies and in `also` need no instance."""
+    by_name: dict[str, list[CheckServiceNode]] = {name: [] for name in also}
+    proxies: dict[str, list[CheckServiceNode]] = {}
 
     def note(row: CheckServiceNode) -> None:
         if row.service is not None:
             by_name.setdefault(row.service.service, []).append(row)
             if row.service.kind == "connect-proxy":
-                proxied.add(row.service.proxy.destination_service_name)
+                by_name.setdefault(row.service.proxy.destination_service_name, [])
+                proxies.setdefault(row.service.proxy.destination_service_name, []).append(row)
 
     yield from mapped(rows, note)
     found, count = [], 0
     for name in sorted(by_name):
-        found.append(_summary(name, by_name[name], datacenter, name in proxied, later))
-        count += len(by_name.pop(name))
+        found.append(_summary(name, by_name[name], proxies.get(name, ()), later))
+        count += len(by_name.pop(name)) + len(proxies.pop(name, ()))
         if count > LARGE:
             count = 0
             yield
     return found
+
+
+def _note_gateways(found: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
+    """Count the services of each gateway, and mark those that have an instance and a listed gateway."""
+    by_name = {each["Name"]: each for each in found}
+
+    def note(link: GatewayService) -> None:
+        if (gateway := by_name.get(link.gateway.name)) is not None:
+            gateway["GatewayConfig"]["AssociatedServiceCount"] = (
+                gateway["GatewayConfig"].get("AssociatedServiceCount", 0) + 1
+            )
+            if (service := by_name.get(link.service.name)) is not None and service["InstanceCount"]:
+                service["ConnectedWithGateway"] = True
+
+    return mapped(links, note)
 
 
 def _gateway_addresses(
@@ -287,13 +306,10 @@ def _neighbors(
     rows: Sequence[CheckServiceNode] | None,
     sources: Mapping[str, str] | None,
     decisions: Mapping[str, IntentionDecisionSummary] | None,
-    datacenter: str,
     later: bool,
 ) -> list[Ordered]:
     """One side of a topology: each service with why it is there and what intentions say. Proxies are not listed."""
-    found = [
-        each for each in whole(summaries(rows or (), datacenter, later=later)) if each.get("Kind") != "connect-proxy"
-    ]
+    found = [each for each in whole(summaries(rows or (), later=later)) if each.get("Kind") != "connect-proxy"]
     for each in found:
         del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
         each["Source"] = (sources or {}).get(each["Name"], "")
@@ -301,42 +317,29 @@ def _neighbors(
     return found
 
 
-def _summary(name: str, rows: Sequence[CheckServiceNode], datacenter: str, proxied: bool, later: bool) -> Ordered:
-    tags: set[str] = set()
-    sources: set[str] = set()
-    nodes: set[str] = set()
-    counts = {"passing": 0, "warning": 0, "critical": 0}
-    kind, transparent = "", False
-    for row in rows:
-        service, node = row.service, row.node
-        assert service is not None, "selected"
-        kind = service.kind
-        transparent = transparent or service.proxy.mode == "transparent"
-        tags.update(service.tags or ())
-        if source := (service.meta or {}).get(EXTERNAL_SOURCE):
-            sources.add(source)
-        if node is not None:
-            nodes.add(node.node)
-        for check in row.checks or ():
-            if check.status in counts:
-                counts[check.status] += 1
+def _summary(name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], later: bool) -> Ordered:
+    """The checks of a service's proxies count for it, and a node's only once."""
+    services = [row.service for row in rows if row.service is not None]
+    nodes = [row.node for row in rows if row.node is not None]
+    checks = {(check.node, check.check_id): check.status for row in (*rows, *proxies) for check in row.checks or ()}
+    counts = Counter(checks.values())
     out = Ordered()
-    if kind:
-        out["Kind"] = kind
+    if services and services[-1].kind:
+        out["Kind"] = services[-1].kind
     out.update(
         Name=name,
-        Datacenter=datacenter,
-        Tags=sorted(tags) or None,
-        Nodes=sorted(nodes),
-        ExternalSources=sorted(sources) or None,
+        Datacenter=nodes[-1].datacenter if nodes else "",
+        Tags=sorted({tag for each in services for tag in each.tags or ()}) or None,
+        Nodes=sorted({node.node for node in nodes}) or None,
+        ExternalSources=sorted({(each.meta or {}).get(EXTERNAL_SOURCE, "") for each in services} - {""}) or None,
         InstanceCount=len(rows),
         ChecksPassing=counts["passing"],
         ChecksWarning=counts["warning"],
         ChecksCritical=counts["critical"],
         GatewayConfig={},
-        TransparentProxy=transparent,
-        **({"ConnectNative": any(row.service and row.service.connect.native for row in rows)} if later else {}),
-        ConnectedWithProxy=proxied,
+        TransparentProxy={row.service.proxy.mode for row in proxies if row.service is not None} == {"transparent"},
+        **({"ConnectNative": any(each.connect.native for each in services)} if later else {}),
+        ConnectedWithProxy=bool(proxies),
         ConnectedWithGateway=False,
     )
     return out

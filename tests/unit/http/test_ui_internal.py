@@ -8,7 +8,7 @@ from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Query, Request
 from pyconsul_agent.interfaces.http.ui_internal import InternalUI
 from pyconsul_agent.structs.diagnosis import Diagnosis
-from pyconsul_agent.structs.requests import IndexedCheckServiceNodes
+from pyconsul_agent.structs.requests import IndexedNodesWithGateways
 from testbed.loops import run_sim
 from tests.unit.http.bench import FakeCaller
 
@@ -17,7 +17,7 @@ class Leaderless(FakeCaller):
     """`answers`: whether it has a state to answer stale reads from."""
 
     def __init__(self, role, *, answers=True):
-        super().__init__(Internal_ServiceDump=IndexedCheckServiceNodes(index=7, nodes=()))
+        super().__init__(Internal_ServiceDump=IndexedNodesWithGateways(index=7, nodes=()))
         self.role, self.answers = role, answers
 
     def diagnosis(self, *, brief=False):
