@@ -110,6 +110,10 @@ class Presented:
     """`?partition=` and `?sameness-group=` are understood, and so refused."""
     upstreams_inherit_gateway: bool = _since(1, 15)
     """An upstream without a mode for mesh gateways gets that of its proxy."""
+    defaults_without_id: bool = _since(1, 16, 4)
+    """A proxy without `DestinationServiceID` gets central configuration; perhaps in earlier releases too."""
+    service_check_timing: bool = _since(1, 16, 4)
+    """The checks in a service's definition show `Interval` and `Timeout`; perhaps in earlier releases too."""
     narrowed_identities: bool = _since(1, 16, 4)
     """A service identity that is given with and without datacenters has only those; perhaps in earlier releases too."""
     strict_txn_size: bool = _since(1, 16, 4)

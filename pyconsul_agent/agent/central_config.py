@@ -21,6 +21,7 @@ from pyconsul_agent.structs.central_config import merged_proxy, request_for
 from pyconsul_agent.structs.config_requests import ServiceConfigResponse
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
+from pyconsul_agent.version import REFERENCE, Presented
 
 FIRST_ANSWER_WAIT_S = 2.0
 """How long a registration waits. compat: Consul refuses it when the servers do not answer."""
@@ -42,8 +43,9 @@ class _Registration:
 class CentralConfig:
     """One blocking query for each proxy, while `run` runs."""
 
-    def __init__(self, state: LocalState, caller: Caller, log: Log, *, inherit_gateway: bool = False) -> None:
-        self._merged = partial(merged_proxy, inherit_gateway=inherit_gateway)
+    def __init__(self, state: LocalState, caller: Caller, log: Log, presented: Presented = REFERENCE) -> None:
+        self._merged = partial(merged_proxy, inherit_gateway=presented.upstreams_inherit_gateway)
+        self._needs_id = not presented.defaults_without_id
         self._state = state
         self._caller = caller
         self._log = log
@@ -56,7 +58,7 @@ class CentralConfig:
         """Follow the defaults of a service that is being added; returns it with those known so far."""
         before = self._forget(service.id)
         if service.kind not in GATEWAYS and not (
-            service.kind == CONNECT_PROXY and service.proxy.destination_service_id
+            service.kind == CONNECT_PROXY and (service.proxy.destination_service_id or not self._needs_id)
         ):
             return service
         is_same = before is not None and request_for(before.service).name == request_for(service).name

@@ -210,16 +210,14 @@ def make_registry(
             scripts_local=options.enable_local_script_checks,
             update_interval_s=options.check_update_interval,
             output_bytes_max=options.check_output_max_size,
-            shows_timing=options.presented.later_members,
+            shows_timing=options.presented.service_check_timing,
         ),
         _check_tools(env, node, client, tls),
         log,
         sidecar_ports=(options.ports.sidecar_min_port, options.ports.sidecar_max_port),
         expose_ports=(options.ports.expose_min_port, options.ports.expose_max_port),
         synced=sync.synced,
-        central=CentralConfig(state, node, log, inherit_gateway=options.presented.upstreams_inherit_gateway)
-        if options.enable_central_service_config
-        else None,
+        central=CentralConfig(state, node, log, options.presented) if options.enable_central_service_config else None,
     )
 
 

@@ -45,6 +45,21 @@ def test_defaults_are_merged_at_registration_and_followed(on_client):
     simulate(scenario)
 
 
+@pytest.mark.parametrize(("version", "config", "interval"), [("1.10.11", OWN, ""), ("1.22", MERGED, "9s")])
+def test_later_versions_merge_into_a_proxy_without_a_destination_id_and_show_its_checks_interval(
+    version, config, interval
+):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        await api.ok("PUT /v1/config", GLOBAL)
+        proxy, check = {**PROXY, "DestinationServiceName": "web"}, {"TCP": "127.0.0.1:1", "Interval": "9s"}
+        await api.ok(REGISTER, {"Name": "p", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy, "Check": check})
+        assert (await api.ok("GET /v1/agent/service/p"))["Proxy"]["Config"] == config
+        assert (await api.ok("GET /v1/agent/checks"))["service:p"]["Interval"] == interval
+
+    simulate(scenario)
+
+
 def test_a_sidecar_that_is_registered_without_servers_gets_its_defaults_later():
     async def scenario(site):
         off = {"enabled": False}
