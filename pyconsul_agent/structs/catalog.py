@@ -14,8 +14,8 @@ from pyconsul_agent.structs.slices import HoldsRows
 class Locality:
     """Consul's `Locality`."""
 
-    region: str = wire("Region", default="")
-    zone: str = wire("Zone", default="")
+    region: str = wire("Region", default="", json_omit=True)
+    zone: str = wire("Zone", default="", json_omit=True)
 
 
 @struct

@@ -75,7 +75,8 @@ class Intentions(ServerHandlers):
         entries = tuple(IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name) for name in names)
         asked = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, asked)
-        rows = {name: found or () for name, found in zip(names, reply.matches or (), strict=False)}
+        none = None if self._defaults.presented.later_members else ()  # compat: `null` in 1.10 too
+        rows = {name: found or none for name, found in zip(names, reply.matches or (), strict=False)}
         headers = meta_headers(reply, asked)
         if asked.use_cache:
             headers["X-Cache"] = "MISS"

@@ -295,6 +295,8 @@ def _checked(row: Intention) -> Intention:
             problems.append(f"{side}Name: wildcard character '*' cannot be used with partial values")
     if row.action not in ACTIONS:
         problems.append("Action must be set to 'allow' or 'deny'")
+    if row.permissions:
+        problems.append("Permissions must not be set when using the legacy APIs")
     row = replace(row, source_type=row.source_type or CONSUL)
     if row.source_type != CONSUL:
         problems.append("SourceType must be set to 'consul'")

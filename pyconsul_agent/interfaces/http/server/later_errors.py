@@ -31,6 +31,7 @@ WORDINGS = (
         r'source "[^/]*/([^/]*)/[^/]*" is invalid: input can contain at most one .*',
         r'Invalid SourceNS "\1": Namespaces is a Consul Enterprise feature',
     ),
+    (r"Cannot modify DestinationNS or DestinationName", "Cannot modify Destination partition/namespace/name"),
     (r"cannot toggle local mode", "Cannot toggle local mode"),
     (r"AuthMethod field is disallowed outside of Login", "AuthMethod field is disallowed outside of login"),
     (r"Changing a tokens SecretID", "Changing a token's SecretID"),

@@ -86,7 +86,8 @@ class Policies(ACLFamily):
             )
         other = self._store.tables.acl_policies.first("name", fold(policy.name))
         if other is not None and other.id != policy.id:
-            raise RPCError(f"Invalid Policy: A Policy with Name {quote(policy.name)} already exists")
+            words = "policy with name" if policy.id else "Policy with Name"
+            raise RPCError(f"Invalid Policy: A {words} {quote(policy.name)} already exists")
         if existing is None:
             policy = replace(policy, id=self._uuid())
         elif existing.id in BUILTIN_POLICIES:

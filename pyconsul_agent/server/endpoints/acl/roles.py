@@ -77,7 +77,8 @@ class Roles(ACLFamily):
                 raise RPCError(f"cannot find role {role.id}")
         other = self._store.tables.acl_roles.first("name", fold(role.name))
         if other is not None and other.id != role.id:
-            raise RPCError(f"Invalid Role: A Role with Name {quote(role.name)} already exists")
+            words = "role with name" if role.id else "Role with Name"
+            raise RPCError(f"Invalid Role: A {words} {quote(role.name)} already exists")
         return replace(
             role,
             id=role.id or self._uuid(),
