@@ -197,6 +197,7 @@ OURS: dict[str, tuple[str, ...]] = {
     "acl/limited-token": ("step 21 (GET /v1/catalog/node-services/n2) Services",),
     "acl/down-policy": ("step 10 ", "step 13 ", "step 15 ", "step 18 "),
     "acl/precedence": ("step 22 ", "step 23 ", "step 24 ", "step 50 "),
+    "config/discovery-chain": ("step 26 (PUT /v1/config) status",),
     "http/index": ("(GET /ui",),
     "http/ui": ("(GET /ui",),
     "txn/kv-errors": ("step 31 ", "step 32 "),
@@ -204,7 +205,8 @@ OURS: dict[str, tuple[str, ...]] = {
 """Scenario -> words in the names of steps whose answers are ours by intent.
 
 The web interface has its own headers and says when it is off; a transaction takes the largest value of a key;
-a failed look-up of a token is not remembered as an unknown token, as in 1.16; a rule with two levels is refused.
+a failed look-up of a token is not remembered as an unknown token, as in 1.16; a rule with two levels is refused,
+as is a subset's filter that cannot be parsed.
 Hidden rows count as absent, also for indexes and refusals; a nameless query takes a permission (docs/protocol/acl.md).
 """
 

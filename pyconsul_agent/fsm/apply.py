@@ -22,6 +22,7 @@ from pyconsul_agent.state import (
     losses,
     prepared_query,
     registration,
+    splits,
     system,
     tombstone,
     virtual_ip,
@@ -340,6 +341,10 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
         raise
     if isinstance(result, transactions.Outcome) and result.errors:
         txn.abort()
+        if result.commits_at_consul:
+            splits.keep(txn, splits.OVERLOOKED_CAS)
     else:
         txn.commit()
+        if txn.splits:
+            splits.keep(txn, *txn.splits)
     return result

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import losses
-from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
 from pyconsul_agent.version import STORED, Presented, of_release
 
 
@@ -29,8 +30,31 @@ def risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
 
 def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:
     """What has happened, then what may."""
-    ahead = sorted(line for each in servers for line in risks(each, store, presented))
-    return (*losses.findings(store), *_peer_upstreams(store), *ahead)
+    theirs = [each for each in servers if not each.is_ours]
+    ahead = sorted(line for each in theirs for line in risks(each, store, presented))
+    return (*losses.findings(store), *_peer_upstreams(store), *(_splits(store) if theirs else ()), *ahead)
+
+
+def _splits(store: Store) -> Iterator[str]:
+    """Where a fault of Consul's servers has parted them from ours, or will."""
+    for what, index in store.splits.items():
+        yield f"servers of Consul differ since index {index}: {what}. Save and restore a snapshot"
+    for check in store.tables.checks.rows.values():
+        row = store.tables.services.get(service_key(check.node, check.service_id)) if check.service_id else None
+        if row and (check.service_name, check.service_tags or ()) != (row.service.service, row.service.tags or ()):
+            yield (
+                f"check {check.check_id} of node {check.node} has the former name or tags of its instance, "
+                "which a server of Consul changes when it loads a snapshot: register the check again"
+            )
+            break
+    if enabled_at(store.tables, GATEWAY_VIRTUAL_IPS):
+        for link in store.tables.gateway_services.lookup("service", WILDCARD.encode()):
+            if link.gateway_kind == TERMINATING_GATEWAY:
+                yield (
+                    f"gateway {link.gateway.name} has a wildcard: what that covers at a server of Consul depends on "
+                    "the order of writes, and so may its virtual IPs"
+                )
+                break
 
 
 def _peer_upstreams(store: Store) -> list[str]:

@@ -7,13 +7,12 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
-from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, protocol_of
+from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, protocol_of
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
 from pyconsul_agent.state.store import ServiceRow, Store, Tables, node_prefix, raw
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceName, ServiceNode, Weights
-from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
     INGRESS_GATEWAY,
     SERVICE_DEFAULTS,
@@ -215,11 +214,6 @@ def _is_destination(store: Store, name: str) -> bool:
 def defaults_of(tables: Tables, name: str) -> ConfigEntry | None:
     """The service-defaults of a service."""
     return tables.config_entries.get(entry_key(SERVICE_DEFAULTS, name))
-
-
-def has_destination(entry: ConfigEntry | None) -> bool:
-    """Whether these are service-defaults with addresses outside the catalog."""
-    return isinstance(entry, ServiceConfigEntry) and entry.destination is not None
 
 
 def instances_at(store: Store, watch: WatchSet, address: str) -> tuple[int, list[ServiceRow]]:

@@ -9,7 +9,14 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import gateway, virtual_ip
 from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
-from pyconsul_agent.state.discovery_chain import ChainEntries, Evaluation, compile_chain, is_http_like, key
+from pyconsul_agent.state.discovery_chain import (
+    ChainEntries,
+    Evaluation,
+    compile_chain,
+    is_http_like,
+    key,
+    proxy_protocol,
+)
 from pyconsul_agent.state.problems import several
 from pyconsul_agent.state.store import Store, Tables, Txn, unserved_parts
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
@@ -102,10 +109,31 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     entry = replace(entry, create_index=created, modify_index=txn.index)
     if not with_status:
         entry = with_status_of(entry, existing)
-    _validate_graph(txn.tables, kind_of(entry), name_of(entry), entry)
+    _validate_graph(txn.tables, kind_of(entry), name_of(entry), _as_validated(entry))
     virtual_ip.entry_written(txn, entry, existing)
     insert(txn, entry)
     txn.met_unknown |= bool(unserved_parts(entry))
+
+
+def for_log(entry: ConfigEntry) -> ConfigEntry:
+    """The entry as a leader proposes it. Without its `Protocol`, Consul 1.16 validates proxy-defaults as `tcp`."""
+    if isinstance(entry, ProxyConfigEntry):
+        return replace(entry, logged_protocol=proxy_protocol(entry) or None)
+    return entry
+
+
+def as_stored(entry: EntryT) -> EntryT:
+    """The entry without what only the log has."""
+    if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
+        return replace(entry, logged_protocol=None)
+    return entry
+
+
+def _as_validated(entry: ConfigEntry) -> ConfigEntry:
+    """compat: a leader of Consul 1.16.4 logs an empty `Protocol`, and its servers go by that instead of `Config`."""
+    if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
+        return replace(entry, config={"protocol": entry.logged_protocol})
+    return entry
 
 
 def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
@@ -118,7 +146,7 @@ def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
 
 def content(entry: EntryT) -> EntryT:
     """An entry without what each datacenter works out for itself: indexes, hash and status."""
-    return with_status_of(replace(entry, create_index=0, modify_index=0, hash=0), None)
+    return with_status_of(replace(as_stored(entry), create_index=0, modify_index=0, hash=0), None)
 
 
 def insert(txn: Txn, entry: ConfigEntry) -> None:
@@ -132,8 +160,15 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
         not isinstance(existing, TerminatingGatewayConfigEntry) or existing.services != entry.services
     ):
         gateway.link_gateway(txn, entry.name, TERMINATING_GATEWAY, gateway.terminating_links(entry))
-    txn.put(txn.tables.config_entries, row_key, entry)
+    txn.put(txn.tables.config_entries, row_key, as_stored(entry))
     txn.raise_index(CONFIG_ENTRIES)
+    if has_destination(entry) or has_destination(existing):
+        gateway.destination_changed(txn, name_of(entry))
+
+
+def has_destination(entry: ConfigEntry | None) -> bool:
+    """Whether these are service-defaults with addresses outside the catalog."""
+    return isinstance(entry, ServiceConfigEntry) and entry.destination is not None
 
 
 def compare_and_set(txn: Txn, wanted: int, entry: ConfigEntry, *, with_status: bool = False) -> bool:
@@ -157,13 +192,15 @@ def compare_and_delete(txn: Txn, wanted: int, kind: str, name: str) -> bool:
 def delete(txn: Txn, kind: str, name: str) -> None:
     """Delete; what is not there is fine. Raises RPCError when others depend on it."""
     row_key = entry_key(kind, name)
-    if txn.tables.config_entries.get(row_key) is None:
+    if (existing := txn.tables.config_entries.get(row_key)) is None:
         return
     if kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY):
         gateway.unlink_gateway(txn, name, kind)
     _validate_graph(txn.tables, kind, name, None)
     txn.delete(txn.tables.config_entries, row_key)
     txn.set_index(CONFIG_ENTRIES)
+    if has_destination(existing):
+        gateway.destination_changed(txn, name)
     if virtual_ip.entry_has_address(kind, name):
         virtual_ip.release(txn, name)
 

@@ -62,6 +62,8 @@ def checked(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
     entry = normalized(entry)
     if isinstance(entry, IngressGatewayConfigEntry):
         _validate_ingress(entry, presented)
+    elif isinstance(entry, ServiceSplitterConfigEntry):
+        _validate_splitter(entry, presented)
     elif type(entry) in _VALIDATE:
         _VALIDATE[type(entry)](entry)
     if kind_of(entry) in KINDS:
@@ -209,7 +211,7 @@ def _normalized_splitter(entry: ServiceSplitterConfigEntry) -> ServiceSplitterCo
     return replace(entry, kind=kind_of(entry), splits=splits)
 
 
-def _validate_splitter(entry: ServiceSplitterConfigEntry) -> None:
+def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) -> None:
     _require_name(entry)
     if not entry.splits:
         raise RPCError("no splits configured")
@@ -218,9 +220,9 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry) -> None:
         key = (split.service or entry.name, split.service_subset, split.namespace)
         if key in found:
             service, subset, namespace = map(quote, key)
-            raise RPCError(
-                f"split destination occurs more than once: service={service}, subset={subset}, namespace={namespace}"
-            )
+            where = f"service={service}, subset={subset}, namespace={namespace}"
+            where += f", partition={quote(split.partition)}" if presented.later_entry_answers else ""
+            raise RPCError(f"split destination occurs more than once: {where}")
         found.add(key)
     total = sum(scaled_weight(split.weight) for split in entry.splits)
     if total != WEIGHT_SUM:
@@ -372,6 +374,7 @@ def _validate_listener(listener: IngressListener, presented: Presented, *, tls: 
         which = "L7 protocols, 'http', 'grpc' and 'http2'" if presented.later_entry_answers else "protocol = 'http'"
         raise RPCError(f"Multiple services per listener are only supported for {which} {where}")
     names, hosts = set(), set()
+    owners: dict[str, str] = {}
     for service in services:
         if protocol == "tcp" and service.name == WILDCARD:
             raise RPCError(f"Wildcard service name is only valid for protocol = 'http' {where}")
@@ -385,7 +388,8 @@ def _validate_listener(listener: IngressListener, presented: Presented, *, tls: 
             raise RPCError(f"Service {service.name} cannot be added multiple times {where}")
         names.add(service.name)
         for host in service.hosts or ():
-            if host in hosts:
+            # compat: Consul lets two services have one host in different letter case, and Envoy rejects that.
+            if host in hosts or owners.setdefault(host.lower(), service.name) != service.name:
                 raise RPCError(f"Hosts must be unique within a specific listener {where}")
             hosts.add(host)
             _validate_host(host, tls=tls)
@@ -439,7 +443,6 @@ _VALIDATE: dict[type, Callable[[Any], None]] = {
     ServiceConfigEntry: _validate_service,
     ProxyConfigEntry: _validate_meta,
     ServiceRouterConfigEntry: _validate_router,
-    ServiceSplitterConfigEntry: _validate_splitter,
     ServiceResolverConfigEntry: _validate_resolver,
     TerminatingGatewayConfigEntry: _validate_terminating,
     ServiceIntentionsConfigEntry: validate_intentions,

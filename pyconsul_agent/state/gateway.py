@@ -1,6 +1,9 @@
 """Which services stand behind which gateway, and which services reach which.
 
 Both tables follow from config entries and registrations; no command writes them, and snapshots do not carry them.
+
+compat: a wildcard covers what it covers in Consul 1.16.4 just after a restore. There it otherwise depends on the order
+of writes, and a registration replaces the link of a service that the entry names by that of the wildcard.
 """
 
 from __future__ import annotations
@@ -8,17 +11,24 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from pyconsul_agent.state.store import MeshLink, ServiceRow, Txn, service_key
+from pyconsul_agent.state.store import MeshLink, ServiceRow, Tables, Txn, service_key
+from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs.catalog import GatewayService, NodeService, ServiceName
-from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, TerminatingGatewayConfigEntry
-from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY, WILDCARD
+from pyconsul_agent.structs.config_entry import (
+    IngressGatewayConfigEntry,
+    ServiceConfigEntry,
+    TerminatingGatewayConfigEntry,
+)
+from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, SERVICE_DEFAULTS, TERMINATING_GATEWAY, WILDCARD
 
 GATEWAY_SERVICES = "gateway-services"
 MESH_TOPOLOGY = "mesh-topology"
 CONNECT_PROXY = "connect-proxy"
 CONSUL = "consul"
 PREPARED_QUERY = "prepared_query"
+SERVICE, DESTINATION = "service", "destination"
+"""The values of `ServiceKind`."""
 
 
 def gateway_prefix(gateway: str) -> bytes:
@@ -78,7 +88,8 @@ def link_gateway(txn: Txn, gateway: str, kind: str, rows: Iterable[GatewayServic
         if row.service.name == WILDCARD:
             _link_all(txn, row)
         else:
-            _put(txn, row)
+            known_as = _kind_of(txn.tables, row.service.name) if kind == TERMINATING_GATEWAY else ""
+            _put(txn, replace(row, service_kind=known_as))
     txn.raise_index(GATEWAY_SERVICES)
 
 
@@ -98,18 +109,77 @@ def _forget(txn: Txn, gateway: str, kind: str) -> None:
 
 
 def _link_all(txn: Txn, wildcard: GatewayService) -> None:
-    """Link every service but Consul itself, unless it is named on its own; keep the wildcard for those to come."""
-    names = {row.service.service for row in txn.tables.services.lookup("kind", b"")}
-    for name in sorted(names - {CONSUL}):
-        row = replace(wildcard, service=ServiceName(name=name), from_wildcard=True)
-        if txn.tables.gateway_services.get(_key(row)) is None:
+    """Link every service that a wildcard covers, unless it is named on its own; keep the wildcard for those to come."""
+    tables = txn.tables
+    names = {fold(row.service.service) for row in tables.services.lookup("kind", b"")}
+    defaults = tables.config_entries.scan(join(fold(SERVICE_DEFAULTS), b""))
+    names.update(fold(each.name) for each in defaults if isinstance(each, ServiceConfigEntry) and each.destination)
+    for name in sorted(names):
+        row = _covered(tables, wildcard, name)
+        if row is not None and tables.gateway_services.get(_key(row)) is None:
             _put(txn, row)
     _put(txn, wildcard)
+
+
+def _covered(tables: Tables, wildcard: GatewayService, name: bytes) -> GatewayService | None:
+    """The link that a wildcard gives the service with this folded name, if it covers it.
+
+    An ingress gateway reaches only the mesh; a terminating one leads to destinations and to what is not native.
+    """
+    is_ingress = wildcard.gateway_kind == INGRESS_GATEWAY
+    if is_ingress and tables.services.first("connect", name) is None:
+        return None
+    for row in tables.services.each("name", name):
+        if not row.service.kind and row.service.service != CONSUL and (is_ingress or not row.service.connect.native):
+            return replace(wildcard, service=ServiceName(name=row.service.service), from_wildcard=True)
+    if not is_ingress and (defaults := _destination(tables, name)):
+        return replace(wildcard, service=ServiceName(name=defaults.name), from_wildcard=True, service_kind=DESTINATION)
+    return None
+
+
+def _destination(tables: Tables, name: bytes) -> ServiceConfigEntry | None:
+    defaults = tables.config_entries.get(join(fold(SERVICE_DEFAULTS), name))
+    return defaults if isinstance(defaults, ServiceConfigEntry) and defaults.destination is not None else None
+
+
+def _kind_of(tables: Tables, name: str) -> str:
+    if tables.services.first("name", fold(name)) is not None:
+        return SERVICE
+    return DESTINATION if _destination(tables, fold(name)) else ""
+
+
+def cover(txn: Txn, name: str, kind: str = "") -> None:
+    """A service's instances or defaults have changed: wildcards follow. Their links get `kind`, if it is given."""
+    links = txn.tables.gateway_services
+    for wildcard in links.lookup("service", fold(WILDCARD)) if name != WILDCARD else ():
+        existing = links.get(_key(replace(wildcard, service=ServiceName(name=name))))
+        if existing is not None and not existing.from_wildcard:
+            continue
+        if (row := _covered(txn.tables, wildcard, fold(name))) is not None:
+            _put(txn, replace(row, service_kind=row.service_kind or kind or (existing or row).service_kind))
+        elif existing is not None:
+            _drop_mapping(txn, existing)
+
+
+def _mark(txn: Txn, name: str, kind: str) -> None:
+    """compat: only the first link of a service is told its `ServiceKind`."""
+    first = txn.tables.gateway_services.first("service", fold(name))
+    if first is not None and name != WILDCARD:
+        _put(txn, replace(first, service_kind=kind))
+
+
+def destination_changed(txn: Txn, name: str) -> None:
+    """Defaults with a `Destination` have been written or have gone."""
+    kind = _kind_of(txn.tables, name)
+    cover(txn, name, kind)
+    _mark(txn, name, kind)
 
 
 def _put(txn: Txn, row: GatewayService) -> None:
     existing = txn.tables.gateway_services.get(_key(row))
     created = existing.create_index if existing is not None else txn.index
+    if not enabled_at(txn.tables, VIRTUAL_IPS):  # servers may be of 1.10, where no link changes for its kind
+        row = replace(row, service_kind="")
     if existing is not None and _same(existing, row):
         return
     row = replace(row, create_index=created, modify_index=txn.index)
@@ -131,11 +201,22 @@ def _same(one: GatewayService, other: GatewayService) -> bool:
 # --- from registrations -----------------------------------------------------------------------------------------
 
 
+def _names(service: NodeService) -> list[str]:
+    """The services for whose links an instance counts."""
+    if service.kind == CONNECT_PROXY:
+        return [service.proxy.destination_service_name]
+    return [] if service.kind else [service.service]
+
+
 def service_registered(txn: Txn, node: str, service: NodeService, existing: NodeService | None) -> None:
-    """A service is about to be written: wildcards of gateways may cover it, and a proxy names its upstreams."""
-    if service.kind == "" and service.service != CONSUL:
-        for wildcard in txn.tables.gateway_services.lookup("service", fold(WILDCARD)):
-            _put(txn, replace(wildcard, service=ServiceName(name=service.service), from_wildcard=True))
+    """An instance has been written: wildcards of gateways may cover it, and a proxy names its upstreams."""
+    if len(txn.tables.gateway_services):
+        for name in _names(service):
+            cover(txn, name, SERVICE)
+        if not service.kind and service.service != CONSUL:
+            _mark(txn, service.service, SERVICE)
+        for name in _names(existing) if existing is not None else ():
+            cover(txn, name)
     if service.kind == CONNECT_PROXY:
         _link_proxy(txn, service_key(node, service.id), service, existing)
 
@@ -160,17 +241,23 @@ def _link_proxy(txn: Txn, instance: bytes, service: NodeService, existing: NodeS
             txn.raise_index(MESH_TOPOLOGY)
 
 
-def service_removed(txn: Txn, row: ServiceRow, *, last_of_name: bool) -> None:
+def service_removed(txn: Txn, row: ServiceRow) -> None:
     """An instance has gone."""
     if row.service.kind == CONNECT_PROXY:
         instance = service_key(row.node, row.service.id)
         for link in txn.tables.mesh_topology.lookup("downstream", fold(row.service.proxy.destination_service_name)):
             if instance in link.instances:
                 _drop_instance(txn, link, instance)
-    if last_of_name:
-        for mapping in txn.tables.gateway_services.lookup("service", fold(row.service.service)):
-            if mapping.from_wildcard:
-                _drop_mapping(txn, mapping)
+    for name in _names(row.service):
+        cover(txn, name)
+        if name != row.service.service and txn.tables.services.first("connect", fold(name)) is None:
+            _mark_if_named(txn, name)
+    _mark_if_named(txn, row.service.service)
+
+
+def _mark_if_named(txn: Txn, name: str) -> None:
+    if not all(link.from_wildcard for link in txn.tables.gateway_services.lookup("service", fold(name))):
+        _mark(txn, name, _kind_of(txn.tables, name))
 
 
 def _drop_instance(txn: Txn, link: MeshLink, instance: bytes) -> None:
@@ -186,6 +273,7 @@ def _drop_instance(txn: Txn, link: MeshLink, instance: bytes) -> None:
 def _drop_mapping(txn: Txn, mapping: GatewayService) -> None:
     txn.delete(txn.tables.gateway_services, _key(mapping))
     txn.raise_index(GATEWAY_SERVICES)
-    if mapping.gateway_kind == INGRESS_GATEWAY:
+    left = txn.tables.gateway_services.lookup("service", fold(mapping.service.name))
+    if mapping.gateway_kind == INGRESS_GATEWAY and all(each.gateway != mapping.gateway for each in left):
         txn.delete(txn.tables.mesh_topology, link_key(mapping.service.name, mapping.gateway.name))
         txn.raise_index(MESH_TOPOLOGY)

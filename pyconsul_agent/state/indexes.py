@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.state import catalog, connect_ca, intention, node_index, registration
-from pyconsul_agent.state.config_entry import CONFIG_ENTRIES
+from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, has_destination
 from pyconsul_agent.state.coordinate import COORDINATES
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES
 from pyconsul_agent.state.store import ServiceRow, Txn, connect_names, kind_index, service_index, service_key
@@ -79,7 +79,7 @@ def _destination_left(txn: Txn, destination: bytes) -> None:
 
 def _registered_or_not(txn: Txn, name: str) -> None:
     """A terminating gateway shows a service as a destination only while it has no instance."""
-    if _is_terminated(txn, name) and catalog.has_destination(catalog.defaults_of(txn.tables, name)):
+    if _is_terminated(txn, name) and has_destination(catalog.defaults_of(txn.tables, name)):
         txn.raise_index(GATEWAY_SERVICES)
 
 
@@ -105,7 +105,7 @@ def _mapping(txn: Txn, old: GatewayService | None, new: GatewayService | None) -
 
 
 def _entry(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
-    if old is not None and catalog.has_destination(old) and _is_terminated(txn, name_of(old)):
+    if old is not None and has_destination(old) and _is_terminated(txn, name_of(old)):
         txn.raise_index(GATEWAY_SERVICES)
 
 

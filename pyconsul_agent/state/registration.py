@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state import gateway, node_index, virtual_ip
+from pyconsul_agent.state import gateway, node_index, splits, virtual_ip
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import ServiceRow, Txn, check_key, kind_index, node_prefix, service_index, service_key
 from pyconsul_agent.state.table import fold
@@ -52,6 +52,8 @@ def node_of(request: RegisterRequest) -> Node:
 
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
     if check.node != node:
+        if fold(check.node) == fold(node):
+            splits.keep(txn, splits.MISSPELLED_NODE)
         raise RPCError(f'check node "{check.node}" does not match node "{node}"')
     try:
         put_check(txn, check)
@@ -81,6 +83,10 @@ def put_node(txn: Txn, node: Node) -> None:
         existing = txn.tables.nodes.get(fold(node.node))
     if existing is not None and equal_but_for_indexes(existing, node):
         return
+    if existing is not None and existing.node != node.node:
+        splits.note(txn, splits.RESPELLED_NODE)
+    elif existing is not None and equal_but_for_indexes(existing, replace(node, locality=existing.locality)):
+        splits.note(txn, splits.UNSEEN_CHANGE)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
     _respell(txn, row.node)
     txn.put(txn.tables.nodes, fold(row.node), row)
@@ -143,16 +149,24 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     row = virtual_ip.with_addresses(txn, stored_form(service))
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
-    gateway.service_registered(txn, node, service, existing.service if existing is not None else None)
-    if existing is not None and equal_but_for_indexes(existing.service, row):
-        return
-    owner = txn.tables.nodes.get(fold(node))
-    if owner is None:
-        raise RPCError("Missing node registration")
-    created = existing.service.create_index if existing else txn.index
-    row = replace(row, create_index=created, modify_index=txn.index)
-    txn.put(txn.tables.services, key, ServiceRow(owner.node, row))
-    txn.raise_index(SERVICES, service_index(row.service), kind_index(row.kind))
+    old = existing.service if existing is not None else None
+    if old is None or not equal_but_for_indexes(old, row):
+        owner = txn.tables.nodes.get(fold(node))
+        if owner is None:
+            raise RPCError("Missing node registration")
+        if old is not None and _is_unseen_change(old, row):
+            splits.note(txn, splits.UNSEEN_CHANGE)
+        row = replace(row, create_index=old.create_index if old else txn.index, modify_index=txn.index)
+        txn.put(txn.tables.services, key, ServiceRow(owner.node, row))
+        txn.raise_index(SERVICES, service_index(row.service), kind_index(row.kind))
+    gateway.service_registered(txn, node, service, old)
+
+
+def _is_unseen_change(old: NodeService, new: NodeService) -> bool:
+    """compat: Consul leaves these two fields out when it asks whether an instance has changed."""
+    if (old.socket_path, old.locality) == (new.socket_path, new.locality):
+        return False
+    return equal_but_for_indexes(old, replace(new, socket_path=old.socket_path, locality=old.locality))
 
 
 def same_check(one: HealthCheck, other: HealthCheck) -> bool:
@@ -241,11 +255,19 @@ def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
 def deregister(txn: Txn, node: str, service_id: str, check_id: str) -> None:
     """Delete a service, else a check, else the whole node. What is not there is fine."""
     if service_id:
-        delete_service(txn, node, service_id)
+        deregister_service(txn, node, service_id)
     elif check_id:
         delete_check(txn, node, check_id)
     else:
         delete_node(txn, node)
+
+
+def deregister_service(txn: Txn, node: str, service_id: str) -> None:
+    """Delete an instance whose node stays."""
+    row = txn.tables.services.get(service_key(node, service_id))
+    if row is not None and splits.misspelled_checks(txn.tables, row):
+        splits.note(txn, splits.MISSPELLED_CHECK)
+    delete_service(txn, node, service_id)
 
 
 def delete_node(txn: Txn, node: str) -> None:
@@ -281,7 +303,7 @@ def delete_service(txn: Txn, node: str, service_id: str) -> None:
     others = txn.tables.services.first("name", fold(row.service.service)) is not None
     node_index.service_deleted(txn, node)
     virtual_ip.release(txn, row.service.service)
-    gateway.service_removed(txn, row, last_of_name=not others)
+    gateway.service_removed(txn, row)
     if others:
         txn.raise_index(service_index(row.service.service))
     else:

@@ -339,6 +339,8 @@ class Store:
         """Counts restores."""
         self.replacements = 0
         """Counts the restores that took the place of some state, as that of a server's start does not."""
+        self.splits: dict[str, int] = {}
+        """What Consul's servers have applied otherwise since the last restore, by `state.splits`."""
         self._versions = {KV: 0, CATALOG: 0}
         self._open = False
 
@@ -402,6 +404,7 @@ class Store:
         self.replacements += bool(self.tables.index.rows)
         self.tables = fresh.tables
         self.lock_delays.clear()
+        self.splits.clear()
         self.generation += 1
         self._versions = {part: version + 1 for part, version in self._versions.items()}
         self.watchers.wake_all()
@@ -423,6 +426,7 @@ class Txn:
         "now",
         "of",
         "op",
+        "splits",
         "store",
         "tables",
     )
@@ -436,6 +440,8 @@ class Txn:
         """What the command says that it does, and to which kind of things: for metrics only."""
         self.met_unknown = False
         """Whether the command held something that only a later version understands."""
+        self.splits: tuple[str, ...] = ()
+        """How Consul's servers differ if this commits."""
         self._undo: list[Replaced] = []
         self._touched: set[Touch] = set()
         self._cleared: list[Cleared] = []
@@ -533,7 +539,7 @@ class Txn:
             self._undo_to(at)
             table.put_all(keys, rows)
         self._undo_to(0)
-        self._touched, self._cleared, self._delays = set(), [], []
+        self._touched, self._cleared, self._delays, self.splits = set(), [], [], ()
 
     def _undo_to(self, length: int) -> None:
         while len(self._undo) > length:

@@ -106,6 +106,10 @@ class Table(Generic[RowT]):
         """Rows found under `key` in the secondary `index`, in primary key order."""
         return [self.rows[primary] for primary in self._indexes[index].get(key, ())]
 
+    def each(self, index: str, key: bytes) -> Iterable[RowT]:
+        """As `lookup`, one row at a time. The table must not change meanwhile."""
+        return self._rows_of(self._indexes[index].get(key, ()))
+
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
         """As `scan`."""
         return in_slices(self.keys(prefix), self._rows_of, SCAN_SLICE)

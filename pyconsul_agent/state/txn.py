@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state import intention, kv, registration
+from pyconsul_agent.state import intention, kv, registration, splits
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import Txn, check_key, row_id, service_key
 from pyconsul_agent.state.table import fold
@@ -38,6 +38,8 @@ class Outcome:
 
     rows: Sequence[TxnResult | DirEntry]
     errors: Sequence[TxnError]
+    commits_at_consul: bool = False
+    """Whether Consul overlooks all of the errors, and has other operations to commit."""
 
     def results(self) -> Steps[list[TxnResult]]:
         """In slices: one `get-tree` may give the whole table."""
@@ -53,7 +55,15 @@ def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
             rows += _run_one(txn, op)
         except RPCError as error:
             errors.append(TxnError(op_index=place, what=str(error)))
-    return Outcome(() if errors else rows, errors)
+    if not errors:
+        return Outcome(rows, errors)
+    return Outcome((), errors, len(errors) < len(ops) and all(is_overlooked(ops, error) for error in errors))
+
+
+def is_overlooked(ops: Sequence[TxnOp], error: TxnError) -> bool:
+    """Whether Consul passes over an error: that of a `cas` of a node or check with another cause than the index."""
+    part = ops[error.op_index].node or ops[error.op_index].check
+    return part is not None and part.verb == "cas" and not error.what.endswith("index is stale")
 
 
 def _run_one(txn: Txn, op: TxnOp) -> Sequence[TxnResult | DirEntry]:
@@ -84,7 +94,7 @@ def _kv(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
     if op.verb == "get-tree":
         return txn.tables.kvs.scan(op.dir_ent.key)
     if op.verb == GET_OR_EMPTY:
-        return [txn.tables.kvs.get(op.dir_ent.key) or DirEntry(key=op.dir_ent.key)]
+        return [txn.tables.kvs.get(op.dir_ent.key) or changed(op.dir_ent, value=None)]
     verb = _KV_VERBS.get(op.verb)
     if verb is None:
         raise RPCError(f'unknown KV verb "{op.verb}"')
@@ -226,7 +236,7 @@ def _service(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored != wanted:
             raise RPCError(f"failed to delete {words}, index is stale")
-        registration.delete_service(txn, op.node, op.service.id)
+        registration.deregister_service(txn, op.node, op.service.id)
         return []
     raise RPCError(f'unknown Service verb "{op.verb}"')
 
@@ -248,6 +258,8 @@ def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored != wanted:
             raise RPCError(f"failed to delete {words}, index is stale")
+        if not (op.check.node and op.check.check_id):
+            splits.note(txn, splits.VAGUE_DELETION)
         registration.delete_check(txn, op.check.node, op.check.check_id)
         return []
     raise RPCError(f'unknown Check verb "{op.verb}"')

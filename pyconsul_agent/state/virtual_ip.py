@@ -158,7 +158,9 @@ def _readdress(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) 
     old = row.service.tagged_addresses
     tagged = {tag: each for tag, each in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")} | addresses
     if tagged != old:
-        service = replace(row.service, tagged_addresses=tagged, modify_index=txn.index)
+        # compat: Consul's copy of the instance has empty tags and metadata where it had none.
+        tags, meta = row.service.tags or (), row.service.meta or {}
+        service = replace(row.service, tags=tags, meta=meta, tagged_addresses=tagged, modify_index=txn.index)
         txn.put(txn.tables.services, service_key(row.node, service.id), replace(row, service=service))
         txn.raise_index("services", service_index(service.service), kind_index(service.kind))
 

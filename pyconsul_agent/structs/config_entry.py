@@ -98,6 +98,8 @@ class ProxyConfigEntry(Open):
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
     config: Mapping[str, Any] | None = wire("Config", default=None)
+    logged_protocol: str | None = later("Protocol", default=None, json_hidden=True, keep_empty=True, key="")
+    """Only in the log: what Consul 1.16 takes for the protocol while it validates the change. 1.10 has none."""
     mode: str = wire("Mode", default="", json_omit=True)
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())
     mutual_tls_mode: str = later("MutualTLSMode", default="")

@@ -12,8 +12,6 @@ from pyconsul_agent.structs.base import fill
 
 DERIVED = frozenset({b"Hash", b"TemplateID"})
 """Fields that only repeat what others say."""
-DERIVED_IN = {"ProxyConfigEntry": (b"Protocol",)}
-"""The same, by struct."""
 TENANCY = (b"Partition", b"Namespace")
 """Fields whose names end so may say `default`, the only one there is."""
 ZERO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
@@ -48,7 +46,7 @@ def shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
     hints = typing.get_type_hints(form)
     named = {each.metadata["wire"].encode(): hints[each.name] for each in dataclasses.fields(form)}
     nested = [(key, *inner) for key, hint in named.items() if (inner := _struct_in(hint))]
-    return DERIVED.union(named, DERIVED_IN.get(form.__name__, ())), nested
+    return DERIVED.union(named), nested
 
 
 def _struct_in(hint: Any) -> tuple[Any, bool] | None:

@@ -239,4 +239,6 @@ def _shown(watcher: Watcher, answer: Answer, earlier: list[Any]) -> tuple[int, A
         body = {name: value for name, value in body.items() if name not in OF_THE_QUERY}
     if watcher.path.startswith("/v1/health/connect/"):  # a query lists gateways last, a subscription by their nodes
         body.sort(key=lambda row: (row["Node"]["Node"], row["Service"]["ID"]))
+        for row in body:  # a subscription cannot tell a gateway's empty metadata from none
+            row["Service"]["Meta"] = row["Service"]["Meta"] or None
     return 200, [*earlier, *body["Changes"]] if watcher.path == paths.CHANGES else body

@@ -76,11 +76,14 @@ def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     if form is None:
         raise ValueError(f"invalid config entry kind: {kind}")
     derived = ["kind"] * (kind in WITHOUT_KIND) + ["name"] * (kind == MESH) + ["hash"]
+    derived += ["protocol"] * (form is ProxyConfigEntry and presented.later_entry_answers)
     value = {name: item for name, item in value.items() if name.lower() not in derived}
     if presented.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
     entry, unused = mapstructure.decode(form, value, later=presented.later_entries)
     foreign = sorted(name for name in unused if name.replace("_", "").lower() not in INDEXES)
+    if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
+        foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
     if foreign:
         raise ValueError(multi_error([_invalid(name, presented) for name in foreign]))
     # compat: a null inside takes every 1.10 server of the cluster down, and again at each start.

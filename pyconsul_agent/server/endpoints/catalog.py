@@ -16,7 +16,7 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered, node_id_problem, propose
 from pyconsul_agent.server.seams import Proposer, Read
-from pyconsul_agent.state import catalog, node_index, virtual_ip
+from pyconsul_agent.state import catalog, gateway, node_index, splits, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import ServiceRow, Store, service_key
 from pyconsul_agent.state.table import fold
@@ -146,6 +146,22 @@ def checked_registration(request: RegisterRequest) -> RegisterRequest:
     return replace(request, service=service, check=None, checks=done or request.checks)
 
 
+def _check_spelling(store: Store, request: RegisterRequest) -> None:
+    """Raises RPCError for a check that has the ID of its instance in another letter case, as later versions do."""
+    for check in request.checks or ():
+        if check.service_id and not (request.service and request.service.id == check.service_id):
+            row = store.tables.services.get(service_key(request.node, check.service_id))
+            if row is not None and row.service.id != check.service_id:
+                raise RPCError(f"Unknown service ID '{check.service_id}' for check ID '{check.check_id}'")
+
+
+def blocking_checks(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
+    """The checks that must go before their instance, since a server of Consul could not delete them together."""
+    row = store.tables.services.get(service_key(node, service_id)) if service_id else None
+    checks = [] if row is None else splits.misspelled_checks(store.tables, row)
+    return checks if checks and gate.own_refusal("") else []
+
+
 class Catalog(StoreFamily):
     """Reads from the local store, writes through the log."""
 
@@ -170,6 +186,8 @@ class Catalog(StoreFamily):
         request = checked_registration(as_presented(request, self._gate))
         if who is not UNRESTRICTED or self._gate.presented.later_errors:
             request = judge_registration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
+        if self._gate.presented.later_errors:
+            _check_spelling(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
         await propose(self._proposer, CommandType.REGISTER, request)
@@ -181,6 +199,9 @@ class Catalog(StoreFamily):
         if not request.node:
             raise RPCError("Must provide node")
         judge_deregistration(self._store, who.authorizer, request)
+        for check in blocking_checks(self._store, self._gate, request.node, request.service_id):
+            first = replace(request, service_id="", check_id=check.check_id)
+            await propose(self._proposer, CommandType.DEREGISTER, first)
         await propose(self._proposer, CommandType.DEREGISTER, request)
         return Empty()
 
@@ -303,6 +324,8 @@ class Catalog(StoreFamily):
         if not request.service_name:
             raise RPCError("Must provide service name")
         index, rows = catalog.gateway_services(store, watch, request.service_name)
+        if not self._gate.presented.later_members:
+            rows = [replace(row, service_kind="") if row.service_kind == gateway.SERVICE else row for row in rows]
         none = () if self._gate.presented.complete_empty_answers else None
         return IndexedGatewayServices(index=index, services=tuple(rows) or none)
 

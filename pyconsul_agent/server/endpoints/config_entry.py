@@ -94,7 +94,7 @@ class ConfigEntries(StoreFamily):
                 raise RPCError(CONNECT_DISABLED)
             if not in_config_entries(self._store.tables):
                 raise RPCError(NOT_MIGRATED)
-        return request.entry
+        return config_entry.as_stored(request.entry)
 
     @serves(methods.CONFIG_ENTRY_APPLY)
     async def apply(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> bool:
@@ -106,8 +106,8 @@ class ConfigEntries(StoreFamily):
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
         if self._stored(entry) and await self._is_proven(entry):
             return True
-        done = await propose(self._proposer, CommandType.CONFIG_ENTRY, replace(request, entry=entry, op=op))
-        return bool(done)
+        logged = replace(request, entry=config_entry.for_log(entry), op=op)
+        return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
 
     def _require_stored(self, entry: ConfigEntry) -> None:
         """Raises RPCError for a kind or field that a server of this datacenter cannot hold."""
@@ -119,8 +119,8 @@ class ConfigEntries(StoreFamily):
     def _checked(self, given: ConfigEntry) -> ConfigEntry:
         self._require_stored(given)
         entry: Any = checked(given, self._gate.presented)
-        if isinstance(entry, ServiceResolverConfigEntry) and self._gate.presented.later_entry_answers:
-            _check_subsets(entry)
+        if isinstance(entry, ServiceResolverConfigEntry):
+            _check_subsets(entry)  # compat: 1.10 stores any filter, and the subset then has no instances
         if kind_of(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.server.ca.key_pair import check_key_pair
 
@@ -152,7 +152,8 @@ class ConfigEntries(StoreFamily):
         if op == DELETE_CAS and (problem := self._gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)
         result = await propose(self._proposer, CommandType.CONFIG_ENTRY, replace(request, entry=entry, op=op))
-        return ConfigEntryDeleteResponse(deleted=result is True)
+        _, left = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
+        return ConfigEntryDeleteResponse(deleted=result is True or (op == DELETE_CAS and left is None))
 
     @queries(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
     def get(self, request: ConfigEntryQuery, store: Store, watch: WatchSet) -> ConfigEntryResponse:

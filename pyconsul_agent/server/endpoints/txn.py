@@ -12,7 +12,13 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
 from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.catalog import check_id_of, check_node, check_service_meta, checked_service
+from pyconsul_agent.server.endpoints.catalog import (
+    blocking_checks,
+    check_id_of,
+    check_node,
+    check_service_meta,
+    checked_service,
+)
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.seams import Endpoint, Proposer
@@ -106,14 +112,14 @@ class Txn:
         compat: a `cas` of a node or check that fails for another cause than its index. Consul overlooks that failure
         and commits the other operations, so the servers of a mixed cluster would differ.
         """
-        compares = []
-        for place, op in enumerate(asked.ops):
+        compares = False
+        for op in asked.ops:
             if op.kv is None:
-                compares += [place for part in (op.node, op.check) if part is not None and part.verb == "cas"]
+                compares |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
         errors = self._tried(asked).errors if compares else ()
-        return any(error.op_index in compares and not error.what.endswith("index is stale") for error in errors)
+        return any(transactions.is_overlooked(asked.ops, error) for error in errors)
 
     async def _without_entry(self, request: TxnRequest, who: ResolvedToken) -> TxnResponse:
         """A transaction that only reads, from the current state: reading gives no right to an entry in the log."""
@@ -189,6 +195,9 @@ class Txn:
             service = checked_service(op.service.service)
             if op.service.verb not in DELETES:
                 check_service_meta(self._store, op.service.node, service)
+            elif blocking := blocking_checks(self._store, self._gate, op.service.node, service.id):
+                what = f'deleting an instance whose check "{blocking[0].check_id}" spells its ID otherwise'
+                raise RPCError(self._gate.own_refusal(what))
             return replace(op, service=replace(op.service, service=service))
         elif op.check is not None and op.check.verb != "get":
             # compat: only the ID is filled in here, not the type

@@ -49,7 +49,7 @@ async def establish_entries(
             log.error(f"Refusing to apply configuration entry {words} because {reason}")
         elif config_entry.get(store, WatchSet(), kind, name)[1] is None:
             # Compared with nothing: whoever writes it meanwhile is not overwritten.
-            request = ConfigEntryRequest(op=UPSERT_CAS, datacenter=datacenter, entry=entry)
+            request = ConfigEntryRequest(op=UPSERT_CAS, datacenter=datacenter, entry=config_entry.for_log(entry))
             await _write(proposer, log, words, request)
 
 

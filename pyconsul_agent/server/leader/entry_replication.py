@@ -151,5 +151,5 @@ class EntryReplication:
             await asyncio.gather(self._propose(DELETE, entry), self._propose(UPSERT, entry))
 
     async def _propose(self, op: str, entry: ConfigEntry) -> None:
-        request = ConfigEntryRequest(op=op, datacenter=self._config.datacenter, entry=entry)
+        request = ConfigEntryRequest(op=op, datacenter=self._config.datacenter, entry=config_entry.for_log(entry))
         await propose(self._proposer, CommandType.CONFIG_ENTRY, request)

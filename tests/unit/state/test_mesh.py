@@ -1,6 +1,7 @@
 """What follows from config entries and registrations: gateways, links, intentions; and the rows of CA and ACLs."""
 
 import base64
+import itertools
 from dataclasses import replace
 
 import pytest
@@ -105,14 +106,39 @@ def test_a_wildcard_covers_services_that_come_later_and_lets_go_of_those_that_le
     bench.service("consul")
     assert bench.behind("out") == [("db", 0, False), ("web", 0, True)]
     bench.service("db")
-    assert bench.behind("out") == [("db", 0, True), ("web", 0, True)]
+    assert bench.behind("out") == [("db", 0, False), ("web", 0, True)]
     bench.gone("web")
-    assert bench.behind("out") == [("db", 0, True)]
+    bench.gone("db")
+    assert bench.behind("out") == [("db", 0, False)]
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(["entry", "service", "proxy"])), ids="-".join)
+def test_a_wildcard_of_an_ingress_gateway_covers_only_the_mesh_in_any_order_of_writes(bench, order):
+    bench.entry(kind="proxy-defaults", name="global", config={"protocol": "http"})
+    writes = {
+        "entry": lambda: bench.entry(kind="ingress-gateway", name="in", listeners=[listener("*")]),
+        "service": lambda: (bench.service("web"), bench.service("payroll")),
+        "proxy": lambda: bench.service("web-proxy", kind="connect-proxy", of="web"),
+    }
+    for name in order:
+        writes[name]()
+    assert (bench.behind("in"), bench.links()) == ([("web", 80, True)], [("web", "in")])
+    bench.service("web-proxy", kind="connect-proxy", of="other")
+    assert (bench.behind("in"), bench.links()) == ([], [])
+
+
+def test_a_wildcard_of_a_terminating_gateway_covers_a_destination_while_it_is_one(bench):
+    bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "*"}])
+    bench.entry(kind="service-defaults", name="far", destination={"Addresses": ["x.test"], "Port": 443})
+    assert bench.behind("out") == [("far", 0, True)]
+    bench.entry(kind="service-defaults", name="far")
+    assert bench.behind("out") == []
 
 
 def test_a_wildcard_of_an_ingress_gateway_shows_only_services_of_its_protocol(bench):
-    bench.service("web")
-    bench.service("plain")
+    for name in ("web", "plain"):
+        bench.service(name)
+        bench.service(f"{name}-proxy", kind="connect-proxy", of=name)
     bench.entry(kind="service-defaults", name="web", protocol="http")
     bench.entry(kind="ingress-gateway", name="in", listeners=[listener("*")])
     assert bench.behind("in") == [("web", 80, True)]

@@ -1,0 +1,169 @@
+"""What a leader of ours logs, Consul's servers apply alike, and the reverse; else `Divergence` names it."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.server.divergence import divergence
+from pyconsul_agent.server.endpoints.catalog import Catalog
+from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
+from pyconsul_agent.server.endpoints.txn import Txn
+from pyconsul_agent.server.leader.entries import establish_entries
+from pyconsul_agent.state import splits
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, TxnRequest
+from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
+from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, VersionGate
+from pyconsul_agent.wire.config_entry import open_request
+from pyconsul_agent.wire.msgpack import pack, unpack
+from tests.unit.state.test_fsm_snapshot import written
+from tests.unit.state.test_later import FEATURES, Follower
+
+CONSUL = SimpleNamespace(name="c", build=(1, 10, 11), is_ours=False)
+HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+
+
+class Leader(Follower):
+    """With endpoints, and the commands that they have proposed."""
+
+    def __init__(self, presented=DEFAULT, servers=(CONSUL,)):
+        super().__init__()
+        self.log, gate = [], VersionGate(presented, lambda: servers)
+        self.proposer = SimpleNamespace(apply=self._propose)
+        self.catalog = Catalog(self.store, self.proposer, None, None, list, gate)
+        self.txn = Txn(self.store, self.proposer, None, lambda: 0.0, ready=lambda: True, gate=gate)
+        self.entries = ConfigEntries(self.store, self.proposer, None, prove=None, connect_enabled=bool, gate=gate)
+
+    async def _propose(self, kind, body):
+        self.log.append(body)
+        return self.apply_bytes(kind, body)
+
+    async def write(self, entry):
+        return await self.entries.apply(ConfigEntryRequest(entry=entry), who=UNRESTRICTED)
+
+
+def findings(state, servers=(CONSUL,)):
+    return divergence(servers, state.store, REFERENCE)
+
+
+def with_misspelled_check(state):
+    state.register("Web")
+    state.apply(CommandType.REGISTER, {"Node": "n", "Check": {"Node": "n", "CheckID": "c", "ServiceID": "web"}})
+    return state
+
+
+@pytest.mark.parametrize("sent", [None, "", "tcp"])
+async def test_proxy_defaults_are_logged_with_their_protocol_and_stored_without(sent):
+    leader = Leader()
+    await leader.write(replace(entry_of(HTTP), logged_protocol=sent))
+    assert open_request(unpack(leader.log[0]))[1][b"Protocol"] == b"http"
+    assert b"Protocol" not in open_request(leader.records(CommandType.CONFIG_ENTRY)[0])[1]
+
+
+async def test_proxy_defaults_of_the_configuration_are_logged_with_their_protocol():
+    leader = Leader()
+    await establish_entries(leader.store, leader.proposer, None, [entry_of(HTTP)], datacenter="", connect_enabled=True)
+    assert pack("Protocol") + pack("http") in leader.log[0]
+
+
+@pytest.mark.parametrize(("logged", "mode"), [({}, "direct"), ({"Protocol": "http"}, "direct"), ({"Protocol": ""}, "")])
+def test_a_change_of_proxy_defaults_is_validated_by_the_logged_protocol_if_there_is_one(logged, mode):
+    state = Follower()
+    state.entry("proxy-defaults", "global", Config=HTTP["Config"])
+    state.entry("service-router", "web")
+    state.entry("proxy-defaults", "global", Config=HTTP["Config"], Mode="direct", **logged)
+    assert state.store.tables.config_entries.scan()[0].mode == mode
+
+
+@pytest.mark.parametrize("presented", [DEFAULT, REFERENCE], ids=["default", "reference"])
+async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(presented):
+    resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": "Service.Meta.v = 2"}}}
+    with pytest.raises(RPCError, match='Filter for subset "new" is not a valid expression'):
+        await Leader(presented).write(entry_of(resolver))
+
+
+async def test_two_services_cannot_have_one_host_in_different_letter_case():
+    services = [{"Name": "a", "Hosts": ["shop.test"]}, {"Name": "b", "Hosts": ["Shop.test"]}]
+    entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Protocol": "http", "Services": services}]}
+    with pytest.raises(RPCError, match="Hosts must be unique"):
+        await Leader().write(entry_of(entry))
+
+
+async def test_a_later_version_refuses_a_check_that_spells_its_instance_otherwise():
+    leader = Leader(PRESENTABLE["1.16.4"])
+    leader.register("Web")
+    request = RegisterRequest(node="n", skip_node_update=True, check=HealthCheck(name="c", service_id="web"))
+    with pytest.raises(RPCError, match="Unknown service ID 'web' for check ID 'c'"):
+        await leader.catalog.register(request, who=UNRESTRICTED)
+
+
+@pytest.mark.parametrize(("servers", "logged"), [((CONSUL,), [b"c", b""]), ((), [b""])], ids=["mixed", "ours"])
+async def test_beside_consul_a_misspelled_check_is_deleted_before_its_instance(servers, logged):
+    leader = with_misspelled_check(Leader(servers=servers))
+    await leader.catalog.deregister(DeregisterRequest(node="n", service_id="web"), who=UNRESTRICTED)
+    assert [unpack(body)[b"CheckID"] for body in leader.log] == logged
+    assert (len(leader.store.tables.services), findings(leader, servers)) == (0, ())
+
+
+async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_misspelled_check():
+    leader = with_misspelled_check(Leader())
+    op = TxnOp(service=TxnServiceOp(verb="delete", node="n", service=NodeService(service="web")))
+    reply = await leader.txn.apply(TxnRequest(ops=(op,)), who=UNRESTRICTED)
+    assert reply.errors[0].what.endswith("spells its ID otherwise is not supported by server c, which is Consul")
+    assert leader.log == []
+
+
+SET = {"KV": {"Verb": "set", "DirEnt": {"Key": "k"}}}
+WEB = {"ID": "Web", "Service": "Web", "Port": 80}
+SPLITS = {
+    splits.MISSPELLED_CHECK: (CommandType.DEREGISTER, {"Node": "n", "ServiceID": "web"}),
+    splits.MISSPELLED_NODE: (CommandType.REGISTER, {"Node": "n", "Check": {"Node": "N", "CheckID": "d"}}),
+    splits.RESPELLED_NODE: (CommandType.REGISTER, {"Node": "N"}),
+    splits.UNSEEN_CHANGE: (CommandType.REGISTER, {"Node": "n", "Service": {**WEB, "SocketPath": "/s"}}),
+    splits.VAGUE_DELETION: (CommandType.TXN, {"Ops": [SET, {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}]}),
+    splits.OVERLOOKED_CAS: (
+        CommandType.TXN,
+        {"Ops": [SET, {"Check": {"Verb": "cas", "Check": {"Node": "absent", "CheckID": "c"}}}]},
+    ),
+}
+
+
+@pytest.mark.parametrize("what", SPLITS)
+def test_a_command_that_consul_applies_otherwise_is_named_beside_it_until_a_restore(what):
+    state = with_misspelled_check(Follower())
+    assert findings(state) == ()
+    state.apply(*SPLITS[what])
+    assert findings(state) == (f"servers of Consul differ since index 103: {what}. Save and restore a snapshot",)
+    assert findings(state, ()) == ()
+    state.fsm.restore([written(state.fsm)])()
+    assert findings(state) == ()
+
+
+def test_a_transaction_that_consul_aborts_too_is_not_named():
+    state = Follower()
+    vague = {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}
+    assert state.apply(CommandType.TXN, {"Ops": [vague, {"KV": {"Verb": "get", "DirEnt": {"Key": "k"}}}]}).errors
+    assert findings(state) == ()
+
+
+def test_a_check_with_the_former_tags_of_its_instance_stays_through_a_restore_and_is_named():
+    state = with_misspelled_check(Follower())
+    state.register("Web", Tags=["new"])
+    restored = Follower(snapshot=written(state.fsm))
+    assert restored.store.tables.checks.scan() == state.store.tables.checks.scan()
+    [line] = findings(restored)
+    assert line.startswith("check c of node n has the former name or tags of its instance")
+
+
+def test_the_wildcard_of_a_terminating_gateway_is_named_once_it_holds_virtual_ips():
+    for features, count in (((), 0), (FEATURES, 1)):
+        state = Follower(*features)
+        state.entry("terminating-gateway", "out", Services=[{"Name": "*"}])
+        assert sum(line.startswith("gateway out has a wildcard") for line in findings(state)) == count
