@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state import gateway, virtual_ip
+from pyconsul_agent.state import gateway, splits, virtual_ip
 from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
 from pyconsul_agent.state.discovery_chain import (
     ChainEntries,
@@ -109,10 +109,16 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     entry = replace(entry, create_index=created, modify_index=txn.index)
     if not with_status:
         entry = with_status_of(entry, existing)
+    _note_spelling(txn, entry)
     _validate_graph(txn.tables, kind_of(entry), name_of(entry), _as_validated(entry))
     virtual_ip.entry_written(txn, entry, existing)
     insert(txn, entry)
     txn.met_unknown |= bool(unserved_parts(entry))
+
+
+def _note_spelling(txn: Txn, entry: ConfigEntry) -> None:
+    if splits.other_spelling(txn.tables, entry):
+        splits.keep(txn, splits.MISSPELLED_ENTRY)
 
 
 def for_log(entry: ConfigEntry) -> ConfigEntry:
@@ -196,6 +202,7 @@ def delete(txn: Txn, kind: str, name: str) -> None:
         return
     if kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY):
         gateway.unlink_gateway(txn, name, kind)
+    _note_spelling(txn, existing)
     _validate_graph(txn.tables, kind, name, None)
     txn.delete(txn.tables.config_entries, row_key)
     txn.set_index(CONFIG_ENTRIES)

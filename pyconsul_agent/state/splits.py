@@ -6,6 +6,9 @@ The notes are no part of the state. They end with a restore, which makes all ser
 from __future__ import annotations
 
 from pyconsul_agent.state.store import ServiceRow, Tables, Txn, service_key
+from pyconsul_agent.state.table import fold, join
+from pyconsul_agent.state.virtual_ip import ENTRY_KINDS
+from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry, kind_of, name_of, related_services
 from pyconsul_agent.structs.health import HealthCheck
 
 OVERLOOKED_CAS = "a transaction was aborted for a failed cas of a node or check; Consul commits its other operations"
@@ -14,6 +17,7 @@ UNSEEN_CHANGE = "a registration changed only SocketPath or Locality; Consul keep
 RESPELLED_NODE = "a node was registered in another letter case; Consul keeps the former one in some rows"
 MISSPELLED_NODE = "a registration was refused whose check spells its node otherwise; Consul 1.16 applies it"
 MISSPELLED_CHECK = "an instance was deleted whose check has its ID in another letter case; Consul keeps both"
+MISSPELLED_ENTRY = "a config entry changed whose service others spell otherwise; Consul may have judged that otherwise"
 
 
 def note(txn: Txn, what: str) -> None:
@@ -31,3 +35,19 @@ def misspelled_checks(tables: Tables, row: ServiceRow) -> list[HealthCheck]:
     """The checks of an instance that keep Consul from deleting it."""
     checks = tables.checks.lookup("node_service", service_key(row.node, row.service.id))
     return [check for check in checks if check.service_id != row.service.id]
+
+
+def other_spelling(tables: Tables, entry: ConfigEntry) -> str:
+    """Another letter case in which the chains of an entry name its service; empty if there is none.
+
+    Consul validates a change with the former entry wherever the name is spelled otherwise.
+    """
+    kind, name = kind_of(entry), name_of(entry)
+    if kind not in ENTRY_KINDS or kind == SERVICE_INTENTIONS:
+        return ""
+    others = [tables.config_entries.get(join(fold(each), fold(name))) for each in ENTRY_KINDS if each != kind]
+    names = {name_of(each) for each in others if each is not None} | related_services(entry)
+    for each in tables.config_entries.lookup("link", fold(name)):
+        if (kind_of(each), fold(name_of(each))) != (kind, fold(name)):
+            names |= related_services(each)
+    return min((each for each in names if each != name and fold(each) == fold(name)), default="")

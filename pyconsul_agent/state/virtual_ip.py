@@ -150,8 +150,17 @@ def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntr
     for row in txn.tables.services.lookup("name", fold(name)):
         _readdress(txn, row, addresses)
     for service in _linked(existing):
-        if f"{VIRTUAL_TAG}:{service}" not in addresses and not txn.tables.services.first("connect", fold(service)):
+        if f"{VIRTUAL_TAG}:{service}" not in addresses and not _is_reachable(txn.tables, service):
             release(txn, service, gateway=name)
+
+
+def _is_reachable(tables: Tables, name: str) -> bool:
+    """Whether an instance leads to a service over Connect. compat: that of the gateway which lets it go counts too."""
+    links = tables.gateway_services.lookup("service", fold(name))
+    gateways = (link.gateway.name for link in links if link.gateway_kind == kinds.TERMINATING_GATEWAY)
+    return bool(tables.services.first("connect", fold(name))) or any(
+        tables.services.first("name", fold(each)) for each in gateways
+    )
 
 
 def _readdress(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:

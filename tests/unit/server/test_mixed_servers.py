@@ -120,6 +120,22 @@ async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_miss
     assert leader.log == []
 
 
+@pytest.mark.parametrize(
+    ("kind", "name", "fields"),
+    [("service-defaults", "Web", {}), ("service-resolver", "db", {"Redirect": {"Service": "Web"}})],
+    ids=["same-chain", "redirect"],
+)
+async def test_an_entry_whose_service_is_spelled_otherwise_is_refused_beside_consul_or_else_named(kind, name, fields):
+    resolver = entry_of({"Kind": "service-resolver", "Name": "web"})
+    mixed, ours = Leader(), Leader(servers=())
+    for leader in (mixed, ours):
+        leader.entry(kind, name, **fields)
+    with pytest.raises(RPCError, match='naming one service "web" and "Web" is not supported by server c'):
+        await mixed.write(resolver)
+    assert await ours.write(resolver)
+    assert (mixed.store.splits, ours.store.splits) == ({}, {splits.MISSPELLED_ENTRY: 102})
+
+
 SET = {"KV": {"Verb": "set", "DirEnt": {"Key": "k"}}}
 WEB = {"ID": "Web", "Service": "Web", "Port": 80}
 SPLITS = {

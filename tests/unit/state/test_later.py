@@ -132,7 +132,16 @@ def test_a_terminating_gateway_has_the_addresses_of_the_services_in_its_entry():
     assert state.tagged("gate") == {"consul-virtual:a": ("240.0.0.1", 0), "consul-virtual:b": ("240.0.0.2", 0)}
     state.entry("terminating-gateway", "gate", Services=[{"Name": "c"}])
     assert state.tagged("gate") == {"consul-virtual:c": ("240.0.0.3", 0)}
-    assert (state.ips("a", "b"), state.store.index("service.gate")) == (["", "240.0.0.2"], state.index)
+    assert (state.ips("a", "b"), state.store.index("service.gate")) == (["240.0.0.1", "240.0.0.2"], state.index)
+
+
+def test_a_terminating_gateway_releases_the_address_of_a_service_only_while_it_has_no_instance():
+    state = Follower(*FEATURES)
+    state.entry("terminating-gateway", "gate", Services=[{"Name": "a"}, {"Name": "b"}])
+    state.entry("terminating-gateway", "gate", Services=[{"Name": "b"}])
+    state.register("gate", Kind="terminating-gateway")
+    state.entry("terminating-gateway", "gate")
+    assert state.ips("a", "b") == ["", "240.0.0.2"]
 
 
 def test_a_manual_address_belongs_to_one_service():
