@@ -340,6 +340,8 @@ class Store:
         """Counts restores."""
         self.on_replaced: Callable[[], None] | None = None
         """Hears of a restore that takes the place of some state, as that of a server's start does not."""
+        self.splits: dict[str, int] = {}
+        """What Consul's servers have applied otherwise since the last restore, by `state.splits`."""
         self._versions = {KV: 0, CATALOG: 0}
         self._open = False
 
@@ -404,6 +406,7 @@ class Store:
             self.on_replaced()
         self.tables = fresh.tables
         self.lock_delays.clear()
+        self.splits.clear()
         self.generation += 1
         self._versions = {part: version + 1 for part, version in self._versions.items()}
         self.watchers.wake_all()
@@ -425,6 +428,7 @@ class Txn:
         "now",
         "of",
         "op",
+        "splits",
         "store",
         "tables",
     )
@@ -438,6 +442,8 @@ class Txn:
         """What the command says that it does, and to which kind of things: for metrics only."""
         self.met_unknown = False
         """Whether the command held something that only a later version understands."""
+        self.splits: tuple[str, ...] = ()
+        """How Consul's servers differ if this commits."""
         self._undo: list[Replaced] = []
         self._touched: set[Touch] = set()
         self._cleared: list[Cleared] = []
@@ -535,7 +541,7 @@ class Txn:
             self._undo_to(at)
             table.put_all(keys, rows)
         self._undo_to(0)
-        self._touched, self._cleared, self._delays = set(), [], []
+        self._touched, self._cleared, self._delays, self.splits = set(), [], [], ()
 
     def _undo_to(self, length: int) -> None:
         while len(self._undo) > length:
