@@ -194,12 +194,15 @@ OURS: dict[str, tuple[str, ...]] = {
     "acl/default-allow": ("indexes: recorded 11 and 12,",),
     "acl/deny-reads": ("node/n1) @X-Consul-Index", "node-services/n1) @X-Consul-Index", "indexes: recorded 16 and 17,"),
     "acl/deny-writes": ("deregister/local) body", "check/pass/lc) body", "maintenance/local?enable=true) body"),
+    "acl/identities": ("indexes: recorded 20 and 20,",),
     "acl/limited-token": ("step 21 (GET /v1/catalog/node-services/n2) Services",),
     "acl/down-policy": ("step 10 ", "step 13 ", "step 15 ", "step 18 "),
     "acl/precedence": ("step 22 ", "step 23 ", "step 24 ", "step 50 "),
+    "acl/tokens": ("indexes: recorded 20 and 20,",),
     "config/discovery-chain": ("step 26 (PUT /v1/config) status",),
     "http/index": ("(GET /ui",),
     "http/ui": ("(GET /ui",),
+    "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 12 and 12,"),
     "txn/kv-errors": ("step 31 ", "step 32 "),
 }
 """Scenario -> words in the names of steps whose answers are ours by intent.
@@ -208,6 +211,7 @@ The web interface has its own headers and says when it is off; a transaction tak
 a failed look-up of a token is not remembered as an unknown token, as in 1.16; a rule with two levels is refused,
 as is a subset's filter that cannot be parsed.
 Hidden rows count as absent, also for indexes and refusals; a nameless query takes a permission (docs/protocol/acl.md).
+A changed answer has a higher index and wakes its watchers, also where Consul's sleep (docs/protocol/rpc.md#indexes).
 """
 
 
