@@ -1,0 +1,130 @@
+"""An agent as a process: its configuration, and the connections to it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any
+
+from conformance.differences.caller import Caller
+from conformance.differences.messages import AGENT_IDS, ROOT, Json, Reply, Request
+from conformance.differences.xds_stream import Stream
+from testbed.processes import DNS_PORT, HTTP_PORT, AgentProcess, words_of
+from testbed.waiting import wait_for
+
+LATER, EARLIER = "1.16.4", "1.10.11"
+GRPC_PORT = 8502
+TIMEOUT_S = 30.0
+SILENCE_S = 0.5
+"""After which an xDS stream is taken to have nothing more to say."""
+
+
+@dataclass(frozen=True)
+class Program:
+    """The command of an agent. Beside 1.16.4 ours presents that version, beside 1.10.11 its default."""
+
+    words: tuple[str, ...]
+    version: str
+
+
+def configuration(version: str, *, acl: bool, server: bool = True, number: int = 0) -> Json:
+    """What all agents have, simulated ones too."""
+    ports = {"dns": DNS_PORT, "grpc": GRPC_PORT, "serf_wan": -1} | ({"grpc_tls": -1} if version == LATER else {})
+    tokens = {"initial_management" if version == LATER else "master": ROOT, "agent": ROOT, "default": ROOT}
+    return {
+        "server": server,
+        "node_id": AGENT_IDS[number],
+        "ports": ports,
+        "disable_update_check": True,
+        "disable_coordinates": True,
+        "log_level": "warn",
+        "connect": {"enabled": True, "ca_config": {"cluster_id": ROOT}},
+        "limits": {"http_max_conns_per_client": 2000},
+        "performance": {"raft_multiplier": 1},
+    } | ({"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}} if acl else {})
+
+
+def prepare(caller: Caller, version: str) -> None:
+    """Wait until a leader has done what it does once, so that every sequence begins at the same state."""
+    line = caller.line
+    line.wait_for(lambda: b"lan_ipv4" in line.http("GET", "/v1/catalog/nodes").body, "the agent's own node")
+    line.wait_for(lambda: b"RootCert" in line.http("GET", "/v1/connect/ca/roots").body, "the CA")
+
+    def takes_intentions() -> bool:
+        path = "/v1/connect/intentions/exact?source=first&destination=first"
+        return line.http("PUT", path, b'{"Action": "deny"}').status == line.http("DELETE", path).status == 200
+
+    def assigns_virtual_ips() -> bool:
+        line.http("PUT", "/v1/config", b'{"Kind": "service-defaults", "Name": "first"}')
+        return bool(caller.read(Request("A", "first.virtual")).body)
+
+    if version == LATER:
+        line.wait_for(assigns_virtual_ips, "virtual IPs")
+    line.wait_for(takes_intentions, "intentions as config entries")
+
+
+def receive(connection: HTTPConnection) -> Reply:
+    """The answer that is due on a connection. Raises OSError."""
+    try:
+        answer = connection.getresponse()
+        return Reply(answer.status, answer.read(), int(answer.getheader("X-Consul-Index") or 0))
+    except HTTPException as error:
+        raise OSError(repr(error)) from error
+
+
+class Agent:
+    """A running agent; a `Line` that keeps its HTTP connection."""
+
+    def __init__(self, program: Program, name: str, address: str, folder: Path, config: Json) -> None:
+        self.name, self.address = name, address
+        file = folder / f"{address}.json"
+        file.write_text(json.dumps(config))
+        words = words_of(program.words, name, address, folder / address, f"-config-file={file}")
+        environ = {"PYCONSUL_PRESENT_VERSION": LATER if program.version == LATER else "", "TMPDIR": str(folder)}
+        self.process = AgentProcess(words, address, folder / f"{address}.log", environ=environ).start()
+        self._connection = self.connect()
+
+    def stop(self) -> None:
+        """End it at once."""
+        self._connection.close()
+        self.process.kill()
+
+    def connect(self) -> HTTPConnection:
+        """Another connection to its API."""
+        return HTTPConnection(self.address, HTTP_PORT, timeout=TIMEOUT_S)
+
+    def http(self, method: str, path: str, data: bytes = b"", token: str = "") -> Reply:
+        try:
+            self._connection.request(method, path, data or None, {"X-Consul-Token": token} if token else {})
+            return receive(self._connection)
+        except OSError:
+            self._connection.close()
+            raise
+
+    def datagram(self, question: bytes) -> bytes:
+        with socket.socket(type=socket.SOCK_DGRAM) as udp:
+            udp.settimeout(TIMEOUT_S)
+            udp.sendto(question, (self.address, DNS_PORT))
+            return udp.recv(4096)
+
+    def converse(self, stream: Stream) -> None:
+        with socket.create_connection((self.address, GRPC_PORT), TIMEOUT_S) as tcp, contextlib.suppress(TimeoutError):
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            tcp.settimeout(SILENCE_S)
+            while not stream.is_complete:
+                tcp.sendall(stream.outgoing())
+                if not (data := tcp.recv(65536)):
+                    raise ConnectionError(f"{self.address} closed an xDS connection")
+                stream.feed(data)
+
+    def wait_for(self, look: Callable[[], Any], what: str, every_s: float = 0.1) -> None:
+        wait_for(
+            lambda: not self.process.runs or look(), every_s=every_s, what=f"{self.address}: {what}", error=OSError
+        )
+        if not self.process.runs:
+            raise OSError(f"{self.address} has ended: {self.process.log()[-500:]}")

@@ -1,0 +1,154 @@
+"""Asks one agent: fills in the placeholders of requests, and takes out of answers what differs between any two runs."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Protocol
+
+from conformance.differences import envoy
+from conformance.differences.messages import ABSENT, JUST_BEFORE, SNAPSHOT, Reply, Request, with_option
+from conformance.differences.xds_stream import Stream
+from conformance.dns.replies import packet
+from pyconsul_agent.wire import dns
+
+UNORDERED = re.compile(r"session/|/query|/acl/|catalog/services|internal/ui/|health/(service|connect|ingress)/")
+"""Consul gives these in the order of random IDs, of a Go map, or of the events of a stream."""
+PLACEHOLDER = re.compile(r"<\w+>")
+GENERATED_ID = re.compile(r"\b(?!0000)[0-9a-f]{8}-[0-9a-f-]{27}")
+COUNTER = re.compile(r'("Index":|"LastContact":|modify index )\d+( != \d+)?')
+ROW_INDEX = re.compile(r'(?<=(?:Create|Modify)Index":)[1-9]\d*')
+TIME_OR_HASH = re.compile(r'"2\d{3}-\d\d-\d\dT[^"]+"|(?<="Hash":)("[^"]+"|[1-9]\d*)')
+
+
+class Line(Protocol):
+    """The way to an agent, real or simulated. Its methods raise OSError when there is no answer."""
+
+    address: str
+
+    def http(self, method: str, path: str, data: bytes = b"", token: str = "") -> Reply:
+        """The answer with its body as bytes."""
+
+    def datagram(self, question: bytes) -> bytes:
+        """The reply of its DNS."""
+
+    def converse(self, stream: Stream) -> None:
+        """Carry the stream at its gRPC port until that is complete or falls silent."""
+
+    def wait_for(self, look: Callable[[], Any], what: str) -> None:
+        """Return once `look` is true."""
+
+
+def in_order(value: Any) -> Any:
+    """The value with every list sorted."""
+    if isinstance(value, dict):
+        return {key: in_order(value[key]) for key in sorted(value)}
+    return sorted(map(in_order, value), key=json.dumps) if isinstance(value, list) else value
+
+
+class Caller:
+    """Generated IDs count by the request that made them, raft indexes by the step that wrote them.
+
+    With `exact`, for servers of one cluster, reads are stale ones, and indexes, times and hashes stay as they are.
+    """
+
+    def __init__(self, line: Line, *, exact: bool = False) -> None:
+        self.line, self.exact = line, exact
+        self.forget()
+
+    def forget(self) -> None:
+        """Begin another sequence."""
+        self.ids: dict[str, str] = {}
+        self._archives: dict[str, bytes] = {}
+        self._written: dict[str, int] = {}
+        self._latest: dict[str, tuple[bytes, Any]] = {}
+        self._step = 0
+
+    def write(self, request: Request) -> Reply:
+        """Do one step."""
+        self._step += 1
+        if request.path == SNAPSHOT:
+            return self._snapshot(request)
+        names = {**self.ids, "<self>": self.line.address}
+        path, text = (PLACEHOLDER.sub(lambda m: names.get(m[0], ABSENT), each) for each in self._with_indexes(request))
+        reply = self.line.http(request.method, path, text.encode(), request.token)
+        if request.makes and reply.status == 200:
+            self.ids[request.makes] = json.loads(reply.body)["ID"]
+        body = self._plain(reply.body)
+        return replace(reply, body=in_order(body) if "/acl/" in path else body)
+
+    def read(self, request: Request) -> Reply:
+        """The normalized answer to a read of any kind."""
+        if request.method == "ENVOY":
+            return self._resources(request.path)
+        if request.method != "GET":
+            return self._resolve(request.path, request.method)
+        path = PLACEHOLDER.sub(lambda m: self.ids.get(m[0], ABSENT), request.path)
+        reply = self.line.http("GET", with_option(path, "stale") if self.exact else path, b"", request.token)
+        return self.normalized(reply, request)
+
+    def normalized(self, reply: Reply, read: Request) -> Reply:
+        """An HTTP answer to a read. Most are the same as after the step before, so the latest is kept."""
+        key = read.path + read.token
+        if key not in self._latest or self._latest[key][0] != reply.body:
+            body = self._plain(reply.body)
+            self._latest[key] = reply.body, in_order(body) if UNORDERED.search(read.path) else body
+        return Reply(reply.status, self._latest[key][1], reply.index)
+
+    def _plain(self, data: bytes) -> Any:
+        names = {value: name for name, value in self.ids.items()}
+        text = GENERATED_ID.sub(lambda m: names.get(m[0], "<id>"), data.decode(errors="replace"))
+        text = COUNTER.sub(r"\g<1>0", text)
+        if not self.exact:
+            text = ROW_INDEX.sub(lambda m: f'"<step {self._written.setdefault(m[0], self._step)}>"', text)
+            text = TIME_OR_HASH.sub('"<varies>"', text.replace(self.line.address, "<self>"))
+        try:
+            return json.loads(text)
+        except ValueError:
+            return text
+
+    def _with_indexes(self, request: Request) -> tuple[str, str]:
+        """Path and body, with each `<current>` looked up."""
+        path, body = request.path, request.body
+        if "<current>" in path:
+            row = f"/{body.get('Kind')}/{body.get('Name')}" if isinstance(body, dict) else ""
+            path = path.replace("<current>", self._current("GET", path.partition("?")[0] + row))
+        text = "" if body is None else json.dumps(body)
+        for operation in body if path == "/v1/txn" else ():
+            if "<current>" in (part := json.dumps(operation)):
+                get = re.sub(r'"Verb": "[^"]*"', '"Verb": "get"', part).replace('"<current>"', "0")
+                text = text.replace('"<current>"', self._current("PUT", path, f"[{get}]"), 1)
+        return path, text
+
+    def _current(self, method: str, path: str, body: str = "") -> str:
+        found = re.findall(rb'"ModifyIndex":(\d+)', self.line.http(method, path, body.encode()).body)
+        return found[-1].decode() if found else "0"
+
+    def _snapshot(self, request: Request) -> Reply:
+        if request.method == "GET" or request.body == JUST_BEFORE:
+            saved = self.line.http("GET", SNAPSHOT)
+            self._archives[request.makes or JUST_BEFORE] = saved.body
+            if request.method == "GET":
+                return Reply(saved.status, "")
+        if request.body not in self._archives:  # shrinking has dropped the step that saved it
+            return Reply(0, "")
+        reply = self.line.http("PUT", SNAPSHOT, self._archives[request.body])
+        return replace(reply, body=self._plain(reply.body))
+
+    def _resolve(self, name: str, kind: str) -> Reply:
+        """The code and the answers: addresses, or priority and port. Weights are left to chance."""
+        question = packet({"name": f"{name}.consul.", "type": kind, "edns": {"size": 4096}})
+        message = dns.parse_message(self.line.datagram(question))
+        parts = [record.data[0] for record in message.answers]
+        numbers = [(part[1], int.from_bytes(part[4:6])) if kind == "SRV" else part for part in parts]
+        texts = (".".join(map(str, each)).replace(self.line.address, "<self>") for each in numbers)
+        return Reply(message.rcode, sorted(texts))
+
+    def _resources(self, proxy: str) -> Reply:
+        if proxy not in json.loads(self.line.http("GET", "/v1/agent/services").body):
+            return Reply(404, "")
+        stream = Stream(proxy)
+        self.line.converse(stream)
+        return Reply(200, stream.error or self._plain(json.dumps(envoy.summary(stream.held)).encode()))

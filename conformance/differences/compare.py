@@ -1,0 +1,86 @@
+"""Differences between two replies, each with a kind that has no names in it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from conformance.differences.families import SERVICES
+from conformance.differences.messages import Reply, Request
+
+GRAVE = ("crash", "status", "state")
+"""After these harms the states differ, so the write is taken back."""
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One place at which the agents differ. `read` is None for the answer to a write.
+
+    | harm | |
+    |---|---|
+    | crash | an agent ended or hung |
+    | state | the stored rows differ |
+    | status | a write has another status |
+    | answer | another answer from equal rows |
+    | text | another error text |
+    | index | servers of one cluster give another X-Consul-Index |
+    | watch, cache | our blocking query or cached read misses a change, and Consul's does not |
+    | shared | Consul's misses it too, which is only counted |
+    """
+
+    harm: str
+    where: str
+    ours: Any
+    real: Any
+    read: Request | None = None
+
+    @property
+    def may_be_delay(self) -> bool:
+        """Whether more time could end it."""
+        return self.harm in ("watch", "cache") or bool(self.read and self.read.is_local)
+
+    @property
+    def kind(self) -> str:
+        return " ".join(filter(None, [f"{self.harm}:", self.read.route if self.read else "", self.where]))
+
+
+def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, Any]]:
+    """The places at which two JSON values differ, without the names in them."""
+    if ours == real:
+        return
+    if isinstance(ours, dict) and isinstance(real, dict):
+        for key in real | ours:
+            name = key if re.fullmatch("[A-Z][A-Za-z]+", key) and key.lower() not in SERVICES else "*"
+            yield from unequal(ours.get(key, "<absent>"), real.get(key, "<absent>"), f"{where}.{name}")
+    elif not (isinstance(ours, list) and isinstance(real, list)):
+        yield where, ours, real
+    elif len(ours) != len(real):
+        yield f"{where} rows", [row for row in ours if row not in real], [row for row in real if row not in ours]
+    elif all(row in real for row in ours) and all(row in ours for row in real):
+        yield f"{where} order", ours, real
+    else:
+        for one, other in zip(ours, real, strict=True):
+            yield from unequal(one, other, where)
+
+
+def words(error: Any) -> str:
+    """The beginning of an error, without the names in it."""
+    text = error if isinstance(error, str) else json.dumps(error).partition('"What": "')[2].replace('\\"', '"')
+    return " ".join(re.findall(r"[A-Za-z]{3,}", re.sub(r"""\"[^"]*"|'[^']*'|<.*?>""", "", text))[:7])
+
+
+def compare(ours: Reply, real: Reply, read: Request | None) -> list[Difference]:
+    """All differences of two replies."""
+    harm = "state" if read and read.stored else "answer"
+    if ours.status != real.status:
+        where = f"{ours.status} for {real.status} {words(max(ours, real, key=lambda reply: reply.status).body)}"
+        return [Difference(harm if read else "status", where, ours.body, real.body, read)]
+    found = []
+    for where, one, other in unequal(ours.body, real.body):
+        is_text = isinstance(other, str) and real.status >= 400
+        where = words(other) if is_text else where.strip() or f"{json.dumps(one)[:5]} for {json.dumps(other)[:5]}"
+        found.append(Difference("text" if is_text else harm, where, one, other, read))
+    return found

@@ -1,0 +1,105 @@
+"""Options of the search, its seeds as parameters, and the agents that seeds share."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from conformance.differences.agents import EARLIER, LATER, Program
+from conformance.differences.families import FAMILIES
+from conformance.differences.pair import LAYOUTS, LEADERS, Pair, Setup
+from testbed.addresses import claimed_net, own
+from testbed.processes import OURS
+
+BINARIES = {LATER: "CONSUL_116", EARLIER: "CONSUL_110"}
+FIRST_FRESH = "DIFFERENCES_FIRST_SEED"
+"""Carries the draw to the workers of pytest-xdist, which must all collect the same tests."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """The options."""
+    add = parser.getgroup("differences from Consul").addoption
+    add("--seeds", default=f"1-{len(FAMILIES)}", help="N, A-B, or fresh:COUNT")
+    add("--layouts", default="apart", help=f"some of {','.join(LAYOUTS)}, which the seeds take in turn")
+    add("--families", default=",".join(FAMILIES), help="some of %(default)s, which the seeds take in turn")
+    add("--beside", default=LATER, choices=BINARIES, help="the version of Consul: $CONSUL_116 or $CONSUL_110")
+    add("--control", action="store_true", help="Consul takes our place too, so nothing may differ")
+    add("--shrinks", default=2, type=int, help="how many findings of a seed are shrunk")
+    add("--findings", default="build/differences", help="the folder for the sequences of findings")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Draw the fresh seeds, and refuse options that name nothing."""
+    os.environ.setdefault(FIRST_FRESH, str(secrets.randbelow(10**9)))
+    for option, known in (("layouts", LAYOUTS), ("families", FAMILIES)):
+        if unknown := set(config.getoption(option).split(",")) - set(known):
+            raise pytest.UsageError(f"--{option}: no {', '.join(sorted(unknown))}; there are {', '.join(known)}")
+    if not _cases(config):
+        raise pytest.UsageError("no seed fits these --seeds, --families, --layouts and --beside")
+
+
+def _seeds(config: pytest.Config) -> range:
+    text, first = config.getoption("seeds"), int(os.environ[FIRST_FRESH])
+    try:
+        if text.startswith("fresh:"):
+            return range(first, first + int(text.removeprefix("fresh:")))
+        return range(int(text.partition("-")[0]), int(text.rpartition("-")[2]) + 1)
+    except ValueError:
+        raise pytest.UsageError(f"--seeds is N, A-B or fresh:COUNT, not {text!r}") from None
+
+
+def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
+    """Layout, family and seed, in an order in which agents are seldom started."""
+    choices = [
+        (layout, family)
+        for layout in config.getoption("layouts").split(",")
+        for family in config.getoption("families").split(",")
+        if not (FAMILIES[family].is_local and layout in LEADERS)
+        and (family != "later" or config.getoption("beside") == LATER)
+    ]
+    cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
+    return sorted(cases, key=lambda case: (case[0], case[1] == "acl"))
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """A test for each seed."""
+    if "seed" in metafunc.fixturenames:
+        metafunc.parametrize(("layout", "family", "seed"), _cases(metafunc.config))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Name the seeds, and what they saw that is no failure."""
+    counts: Counter[str] = Counter()
+    for outcome in ("passed", "failed"):
+        for report in terminalreporter.getreports(outcome):
+            counts.update(dict(report.user_properties))
+    if counts:
+        terminalreporter.line(f"--seeds {_seeds(config)[0]}-{_seeds(config)[-1]}")
+    for what, count in sorted(counts.items()):
+        terminalreporter.line(f"{count:>7} {what}")
+
+
+@pytest.fixture(scope="session")
+def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[[str, bool], Pair]]:
+    """The agents for a layout, with or without ACLs. They run until others are asked for."""
+    version = pytestconfig.getoption("beside")
+    if not (binary := os.environ.get(BINARIES[version])):
+        pytest.skip(f"${BINARIES[version]} names no binary of Consul {version}")
+    real = Program((binary,), version)
+    ours = real if pytestconfig.getoption("control") else Program(OURS, version)
+    with claimed_net(own("127.0.77")) as net:
+        pair = Pair(Setup(ours, real), net)
+
+        def pair_of(layout: str, acl: bool) -> Pair:
+            nonlocal pair
+            if pair.setup != (setup := Setup(ours, real, layout, acl)):
+                pair.close()
+                pair = Pair(setup, net)
+            return pair
+
+        yield pair_of
+        pair.close()

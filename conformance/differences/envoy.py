@@ -1,0 +1,136 @@
+"""What matters in a proxy's resources: where it listens, where traffic goes, and who is let in.
+
+Certificates, statistics and the spelling of rules are left out. RBAC rules count by their verdicts on some calls.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from conformance.differences.families import SERVICES
+from conformance.differences.messages import ROOT, Json
+from pyconsul_agent.wire import xds
+
+CALLS = [(source, path) for source in (*SERVICES, "other") for path in ("/a", "/b")]
+
+
+def summary(held: dict[str, dict[str, Json]]) -> Json:
+    """Listeners with their routes, and clusters with their endpoints, by name."""
+    endpoints, routes = held.get(xds.ENDPOINTS, {}), held.get(xds.ROUTES, {})
+    return {
+        "Listeners": {name: _listener(each, routes) for name, each in held.get(xds.LISTENERS, {}).items()},
+        "Clusters": {
+            name: _cluster(each, endpoints.get(name, {})) for name, each in held.get(xds.CLUSTERS, {}).items()
+        },
+    }
+
+
+def _at(document: Any, *names: str) -> Any:
+    for name in names:
+        document = (document or {}).get(name)
+    return document
+
+
+def _address(address: Json) -> str:
+    return _at(address, "pipe", "path") or ":".join(
+        str(_at(address, "socket_address", name)) for name in ("address", "port_value")
+    )
+
+
+def _cluster(cluster: Json, assignment: Json) -> Json:
+    endpoints = [
+        {
+            "Address": _address(each["endpoint"]["address"]),
+            "Priority": group.get("priority", 0),
+            "Healthy": each.get("health_status") != "UNHEALTHY",
+            "Weight": each.get("load_balancing_weight", 1),
+        }
+        for group in cluster.get("load_assignment", assignment).get("endpoints", ())
+        for each in group.get("lb_endpoints", ())
+    ]
+    return {
+        "Endpoints": sorted(endpoints, key=json.dumps),
+        "Members": _at(cluster, "cluster_type", "typed_config", "clusters"),
+        "Balancer": cluster.get("lb_policy"),
+        "Timeout": cluster.get("connect_timeout"),
+        "Limits": [each for each in _at(cluster, "circuit_breakers", "thresholds") or () if each],
+        "SNI": _at(cluster, "transport_socket", "typed_config", "sni"),
+    }
+
+
+def _listener(listener: Json, routes: dict[str, Json]) -> Json:
+    chains = [_chain(each, routes) for each in listener.get("filter_chains", ())]
+    return {"Address": _address(listener["address"]), "Chains": sorted(chains, key=lambda each: each["Names"])}
+
+
+def _chain(chain: Json, routes: dict[str, Json]) -> Json:
+    filters = [each.get("typed_config") or {} for each in chain.get("filters", ())]
+    last = filters[-1] if filters else {}
+    filters += [each.get("typed_config") or {} for each in last.get("http_filters", ())]
+    rules = [each["rules"] for each in filters if "rules" in each]
+    name = _at(last, "rds", "route_config_name")
+    hosts = (last.get("route_config") or routes.get(name, {})).get("virtual_hosts", ())
+    sources = _at(chain, "filter_chain_match", "source_prefix_ranges") or ()
+    return {
+        "Names": sorted(_at(chain, "filter_chain_match", "server_names") or ()),
+        "Sources": sorted(f"{each['address_prefix']}/{each.get('prefix_len')}" for each in sources),
+        "Mutual": bool(_at(chain, "transport_socket", "typed_config", "require_client_certificate")),
+        "Cluster": last.get("cluster"),
+        "Hosts": sorted(map(_host, hosts), key=lambda each: each["Domains"]),
+        "Denied": " ".join(
+            source + path for source, path in CALLS if not all(allows(each, source, path) for each in rules)
+        ),
+    }
+
+
+def _host(host: Json) -> Json:
+    return {"Domains": sorted(host.get("domains", ())), "Routes": [_route(each) for each in host.get("routes", ())]}
+
+
+def _route(route: Json) -> Json:
+    action = route.get("route", {})
+    return {
+        "Match": route.get("match"),
+        "Cluster": action.get("cluster"),
+        "Weights": [[each["name"], each.get("weight")] for each in _at(action, "weighted_clusters", "clusters") or ()],
+        "Rewrite": action.get("prefix_rewrite"),
+        "Timeout": action.get("timeout"),
+        "Idle": action.get("idle_timeout"),
+        "Retries": _at(action, "retry_policy", "num_retries"),
+    }
+
+
+def allows(rules: Json, source: str, path: str) -> bool:
+    """The verdict of RBAC rules on a call of a service."""
+    identity = f"spiffe://{ROOT}.consul/ns/default/dc/dc1/svc/{source}"
+    is_listed = any(
+        all(any(_holds(each, identity, path) for each in policy[part]) for part in ("principals", "permissions"))
+        for policy in rules.get("policies", {}).values()
+    )
+    return is_listed != (rules.get("action") == "DENY")
+
+
+def _holds(condition: Json, identity: str, path: str) -> bool:
+    ((kind, value),) = condition.items()
+    match kind:
+        case "any":
+            return True
+        case "not_id" | "not_rule":
+            return not _holds(value, identity, path)
+        case "and_ids" | "and_rules" | "or_ids" | "or_rules":
+            (parts,) = value.values()
+            return (all if kind.startswith("and") else any)(_holds(each, identity, path) for each in parts)
+        case "authenticated":
+            return _matches(value["principal_name"], identity)
+        case "url_path":
+            return _matches(value["path"], path)
+    raise ValueError(f"an RBAC condition that is not evaluated: {condition}")
+
+
+def _matches(matcher: Json, text: str) -> bool:
+    forms = {"exact": "{}", "prefix": "{}.*", "suffix": ".*{}", "contains": ".*{}.*"}
+    literal = (form.format(re.escape(matcher[kind])) for kind, form in forms.items() if kind in matcher)
+    pattern = next(literal, None) or matcher["safe_regex"]["regex"]
+    return bool(re.fullmatch(pattern, text, re.IGNORECASE if matcher.get("ignore_case") else 0))

@@ -1,0 +1,121 @@
+"""The families of seeds: which writes each draws, and what is read after every write.
+
+In a read, {n} is each node, {s} each service, {g} each gateway, {k} each key, {c} each kind of config entry and
+{p} each local proxy. One that begins with @ is made with each of two tokens.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+
+from conformance.differences.messages import SECRETS, Request
+
+NODES, SERVICES, GATEWAYS, CHECKS = ["n1", "n2"], ["web", "db", "api"], ["in", "out"], ["c1", "c2", "c3"]
+KEYS = ["a", "a/", "a/b", "a/b/c", "a/B", "ab", "b"]
+KINDS = [
+    "service-defaults",
+    "proxy-defaults",
+    "service-resolver",
+    "service-splitter",
+    "service-router",
+    "ingress-gateway",
+    "terminating-gateway",
+    "service-intentions",
+    "mesh",
+]
+
+PROXIES = ["web-sidecar-proxy", "db-sidecar-proxy", *GATEWAYS]
+
+CATALOG_ROWS = "catalog/nodes catalog/node-services/{n} health/state/any session/list"
+CATALOG_VIEWS = """catalog/services catalog/services?node-meta=rack:1 catalog/services?filter=ServicePort==80
+    catalog/node/{n} catalog/nodes?node-meta=rack:1 catalog/service/{s} catalog/service/web?tag=v1 health/service/{s}
+    health/checks/{s} health/service/web?passing health/service/web?tag=v1&tag=v2 health/service/db?node-meta=rack:1
+    health/node/{n} health/service/db?filter=Checks.Status==passing health/state/critical
+    health/state/passing?node-meta=rack:1 SRV:{s}.service A:v1.web.service A:{n}.node"""
+MESH_ROWS = "config/{c} A:{s}.virtual catalog/gateway-services/{g}"
+MESH_VIEWS = """catalog/connect/{s} health/connect/{s} health/ingress/{s} health/service/{g} health/service/{s}
+    SRV:web.connect A:web.ingress catalog/services health/connect/web?merge-central-config
+    catalog/node-services/n1?merge-central-config"""
+CHAIN_VIEWS = """discovery-chain/{s} config/service-defaults/web connect/intentions
+    connect/intentions/match?by=destination&name={s} connect/intentions/match?by=source&name=web
+    connect/intentions/check?source=web&destination={s} connect/intentions/exact?source=web&destination=db"""
+QUERY_VIEWS = "query/q1/execute query/q1x/explain query/q2/execute session/node/{n}"
+KV_VIEWS = """kv/{k} kv/a?recurse kv/a/?recurse kv/a/b?recurse kv/a/?keys&separator=/ kv/?keys&separator=/"""
+ACL_VIEWS = """acl/policy/name/p1 acl/role/name/r1 @acl/token/self @kv/?recurse @kv/a/b @catalog/services
+    @catalog/nodes @health/service/web @health/state/any @catalog/node/n1 @session/list @connect/intentions
+    @config/service-defaults"""
+UI_VIEWS = """internal/ui/services internal/ui/nodes internal/ui/gateway-services-nodes/{g}
+    internal/ui/gateway-intentions/{g} internal/ui/service-topology/{s}?kind="""
+LOCAL_VIEWS = "agent/services agent/checks"
+LATER_READS = re.compile(r"\.virtual|merge-central-config|catalog/services\?filter")
+"""Additions that our default version answers and 1.10.11 does not."""
+
+
+@dataclass(frozen=True)
+class Family:
+    """`writes` are methods of `Writer` with their weights; `rows` reads of stored rows, `views` the other reads."""
+
+    writes: str
+    rows: str
+    views: str
+    length: int = 60
+    is_local: bool = False
+    """Whether it registers services at the agent, which servers of one cluster do not share."""
+
+
+ALL_ROWS = f"{CATALOG_ROWS} {MESH_ROWS}"
+FAMILIES = {
+    "kv": Family("kv:8 session:4 txn:4 register:2 deregister:1 query:1", f"kv/?recurse query {CATALOG_ROWS}", KV_VIEWS),
+    "catalog": Family(
+        "register:8 deregister:3 txn:5 session:1 query:2", f"query {CATALOG_ROWS}", f"{CATALOG_VIEWS} {QUERY_VIEWS}"
+    ),
+    "mesh": Family("register:8 deregister:4 txn:1 entry:6 intention:1", ALL_ROWS, MESH_VIEWS),
+    "config": Family("entry:10 intention:3", MESH_ROWS, CHAIN_VIEWS),
+    "case": Family(
+        "register:8 deregister:3 txn:2 session:1 entry:4 intention:1",
+        ALL_ROWS,
+        f"{CATALOG_VIEWS} health/connect/{{s}} health/service/Web catalog/service/Web {CHAIN_VIEWS}",
+    ),
+    "ui": Family("register:8 deregister:4 entry:4 intention:2", ALL_ROWS, UI_VIEWS),
+    "acl": Family(
+        "acl:10 kv:2 register:3 deregister:1 txn:2 session:1 entry:1 intention:1",
+        f"acl/policies acl/roles acl/tokens kv/?recurse config/{{c}} {CATALOG_ROWS}",
+        ACL_VIEWS,
+    ),
+    "restore": Family(
+        "snapshot:4 register:6 deregister:2 entry:5 intention:1 kv:2 session:1 query:1",
+        f"kv/?recurse query {ALL_ROWS}",
+        "health/service/{s} health/connect/{s} health/ingress/{s} discovery-chain/{s} connect/intentions",
+        length=40,
+    ),
+    "later": Family(
+        "later_register:6 later_entry:8 entry:2 deregister:2",
+        f"{ALL_ROWS} config/exported-services config/jwt-provider",
+        "discovery-chain/{s} health/connect/{s} health/connect/web?merge-central-config connect/intentions",
+        length=40,
+    ),
+    "agent": Family("local:8 local_check:3 local_end:2 entry:2", "", LOCAL_VIEWS, length=25, is_local=True),
+    "envoy": Family("local:5 local_end:1 entry:8 intention:3 instance:4", "", "ENVOY:{p}", length=25, is_local=True),
+}
+POOLS = {"{n}": NODES, "{s}": SERVICES, "{g}": GATEWAYS, "{k}": KEYS, "{c}": KINDS, "{p}": PROXIES}
+
+
+def read_of(text: str, token: str = "") -> Request:
+    """The read for `/v1/path`, or for `A:name`, `SRV:name` or `ENVOY:proxy`."""
+    method, path = ("GET", text) if text.startswith("/") else text.split(":", 1)
+    return Request(method, path, token=token, route=text)
+
+
+def reads_of(family: str, *, later: bool = True) -> list[Request]:
+    """What is read after each write; without `later`, only what 1.10.11 has."""
+    reads = []
+    for stored, routes in ((True, FAMILIES[family].rows), (False, FAMILIES[family].views)):
+        for route in routes.split():
+            bare = re.sub(r"\?.*|/(\{.\}|web|Web|db|n1|any|passing|critical)\b|/\{.\}", "", route)
+            mark = next((mark for mark in POOLS if mark in route), "{}")
+            for name in POOLS.get(mark, [""]):
+                text = ("" if route[0].isupper() else "/v1/") + route.lstrip("@").replace(mark, name)
+                tokens = SECRETS if route[0] == "@" else [""]
+                reads += [replace(read_of(text, token), route=bare, stored=stored) for token in tokens]
+    return [read for read in reads if later or not LATER_READS.search(read.path)]

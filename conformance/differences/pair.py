@@ -1,0 +1,222 @@
+"""Our agents and Consul's, which get the same steps and are compared after each."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from conformance.differences.agents import Agent, Program, configuration, prepare
+from conformance.differences.caller import Caller
+from conformance.differences.compare import Difference, compare
+from conformance.differences.messages import SNAPSHOT, Json, Reply, Request
+from conformance.differences.watchers import REFRESHED, Watchers
+from testbed.waiting import until
+
+LAYOUTS = {
+    "apart": "a server of each",
+    "clients": "a server of each, asked through a client agent of its own make",
+    "crossed": "as `clients`, but our server is asked through Consul's client agent",
+    "ours-leads": "two servers of one cluster",
+    "consul-leads": "two servers of one cluster",
+}
+LEADERS = {"ours-leads": 0, "consul-leads": 1}
+MEMORY = Path("/dev/shm")
+COALESCE_S = 0.25
+"""Consul collects changes for 0.2 s before a proxy gets them."""
+CATCH_UP_S = 0.3
+"""How much longer than a blocking query local services and proxies may take to follow a write."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What a pair is made of. With Consul as `ours` too, nothing may differ."""
+
+    ours: Program
+    real: Program
+    layout: str = "apart"
+    acl: bool = False
+
+
+class Side:
+    """A server, and the agent that is asked: the same, or its client."""
+
+    def __init__(self, server: Agent, asked: Agent, *, exact: bool) -> None:
+        self.server, self.asked = server, asked
+        self.caller = Caller(asked, exact=exact)
+        self.watchers = Watchers(asked, self.caller)
+        self.empty = b""
+        """The snapshot at which every sequence begins."""
+
+    def restore(self) -> None:
+        """Return to the empty state."""
+        for what in ("service", "check"):
+            for name in json.loads(self.asked.http("GET", f"/v1/agent/{what}s").body):
+                self.asked.http("PUT", f"/v1/agent/{what}/deregister/{name}")
+        if (reply := self.server.http("PUT", SNAPSHOT, self.empty)).status != 200:
+            raise OSError(f"{self.server.address} restores no snapshot: {reply.body}")
+
+
+class Pair:
+    """Agents on the addresses of `net`, started at first use and kept for all sequences."""
+
+    def __init__(self, setup: Setup, net: str) -> None:
+        self.setup, self._net, self._leader = setup, net, LEADERS.get(setup.layout)
+        self.sides: list[Side] = []
+        self._agents: list[Agent] = []
+        self._folder: Path | None = None
+        self._marks = 0
+
+    @property
+    def _writers(self) -> list[Side]:
+        return self.sides if self._leader is None else [self.sides[self._leader]]
+
+    # --- the agents -----------------------------------------------------------------------------------------------
+
+    def reset(self) -> None:
+        """Bring running agents to the empty state. Raises OSError."""
+        if any(
+            side.server.address.encode() not in side.server.http("GET", "/v1/status/leader").body
+            for side in self._writers
+        ):
+            self.close()
+        if not self.sides:
+            self._start()
+        for side in self.sides:
+            side.watchers.close()
+            side.caller.forget()
+        for side in self._writers:
+            side.restore()
+
+    def close(self) -> None:
+        """End the agents and remove their data. Idempotent."""
+        for side in self.sides:
+            side.watchers.close()
+        for agent in self._agents:
+            agent.stop()
+        if self._folder:
+            shutil.rmtree(self._folder)
+        self.sides, self._agents, self._folder = [], [], None
+
+    def _start(self) -> None:
+        self.close()
+        self._folder = Path(tempfile.mkdtemp(prefix="differences-", dir=MEMORY if MEMORY.is_dir() else None))
+        sides = [self._side(0, self.setup.ours), self._side(1, self.setup.real)]
+        for side in sides:
+            for agent in (side.server, side.asked):
+                path = f"/v1/catalog/node/{agent.name}"
+                agent.wait_for(lambda a=agent, path=path: b"lan_ipv4" in a.http("GET", path).body, "its node")
+        for side in sides if self._leader is None else [sides[self._leader]]:
+            prepare(side.caller, self.setup.real.version)
+            side.empty = side.server.http("GET", SNAPSHOT).body
+        self.sides = sides
+
+    def _side(self, at: int, program: Program) -> Side:
+        is_mixed = self._leader is not None
+        role: Json = {"bootstrap": True} if self._leader in (None, at) else self._joining(12 - at)
+        role |= {"performance": {"raft_multiplier": 5}} if is_mixed else {}  # a busy machine must not move the lead
+        server = asked = self._agent(program, f"server{at * is_mixed}", 11 + at, role, number=at * is_mixed)
+        if self.setup.layout in ("clients", "crossed"):
+            program = self.setup.real if self.setup.layout == "crossed" else program
+            asked = self._agent(program, "client", 21 + at, self._joining(11 + at), number=2)
+        return Side(server, asked, exact=is_mixed)
+
+    def _joining(self, host: int) -> Json:
+        return {"retry_join": [f"{self._net}.{host}"], "retry_interval": "1s"}
+
+    def _agent(self, program: Program, name: str, host: int, role: Json, number: int) -> Agent:
+        assert self._folder is not None
+        config = configuration(program.version, acl=self.setup.acl, server=name != "client", number=number) | role
+        self._agents.append(Agent(program, name, f"{self._net}.{host}", self._folder, config))
+        return self._agents[-1]
+
+    # --- comparing ------------------------------------------------------------------------------------------------
+
+    def play(
+        self, steps: Sequence[Request], reads: Sequence[Request], watch_s: float, begin: int = 0
+    ) -> Iterator[list[Difference]]:
+        """From the empty state: the differences that are new after each step from `begin` on.
+
+        `watch_s` is how long blocking queries and cached reads may take; with 0 there are none.
+        """
+        try:
+            self.reset()
+            seen: list[Difference] = []
+            for at, step in enumerate(steps):
+                if at == begin:
+                    seen = self._look(reads, watch_s, [])
+                replies = [side.caller.write(step) for side in self._writers]
+                if at >= begin:
+                    known, seen = seen, self._look(reads, watch_s, seen)
+                    yield compare(replies[0], replies[-1], None) + [each for each in seen if each not in known]
+        except OSError as error:
+            logs = [
+                f"{agent.address} runs: {agent.process.runs}, {agent.process.log()[-300:]}" for agent in self._agents
+            ]
+            self.close()
+            yield [Difference("crash", "", repr(error), logs)]
+
+    def _settle(self) -> None:
+        """Wait until the follower has applied everything. The deletion tells it that the mark is committed."""
+        if self._leader is None:
+            return
+        leader, follower = self.sides[self._leader], self.sides[1 - self._leader]
+        self._marks += 1
+        leader.server.http("PUT", f"/v1/kv/~mark?flags={self._marks}")
+        leader.server.http("DELETE", "/v1/kv/~none")
+        mark = f'"Flags":{self._marks},'.encode()
+        follower.server.wait_for(
+            lambda: mark in follower.server.http("GET", "/v1/kv/~mark?stale").body, "the log", 0.004
+        )
+        follower.caller.ids = leader.caller.ids
+
+    def _look(self, reads: Sequence[Request], watch_s: float, known: list[Difference]) -> list[Difference]:
+        self._settle()
+        if any(read.method == "ENVOY" for read in reads):
+            time.sleep(COALESCE_S)
+        found = []
+        for read in reads:
+            if read.is_local:
+                found += self._at_last(read, known, watch_s + CATCH_UP_S)
+                continue
+            ours, real = (side.caller.read(read) for side in self.sides)
+            found += (differences := compare(ours, real, read))
+            if self._leader is not None:
+                if ours.index != real.index and not differences:
+                    where = "lower" if ours.index < real.index else "higher"
+                    found.append(Difference("index", where, ours.index, real.index, read))
+            elif watch_s and "/query/" not in read.path:  # these have an index, but never wait
+                missed = list(self._missed(read, ours, real, watch_s))
+                found += [] if differences else missed
+        return found
+
+    def _at_last(self, read: Request, known: list[Difference], timeout_s: float) -> list[Difference]:
+        """The differences of a read that remain when both agents have had time."""
+        found: list[Difference] = []
+
+        def has_nothing_new() -> bool:
+            ours, real = (side.caller.read(read) for side in self.sides)
+            found[:] = compare(ours, real, read)
+            return all(each in known for each in found)
+
+        until(has_nothing_new, timeout_s, every_s=0.1)
+        return found
+
+    def _missed(self, read: Request, ours: Reply, real: Reply, watch_s: float) -> Iterator[Difference]:
+        mine, theirs = (side.watchers for side in self.sides)
+        before = mine.index(read), theirs.index(read)
+        is_awake = mine.follows(read, ours, watch_s)
+        is_shared = not theirs.follows(read, real, 0 if is_awake else watch_s)
+        if not is_awake:
+            where = "index rose" if ours.index > before[0] else "index did not rise"
+            moves = f"index {before[0]}, then {ours.index}", f"index {before[1]}, then {real.index}"
+            yield Difference("shared" if is_shared else "watch", where, *moves, read)
+        if self.setup.layout != "apart" and ours.status == 200 and REFRESHED.match(read.path):
+            is_fresh = mine.cache_follows(read, ours, watch_s)
+            is_shared = not theirs.cache_follows(read, real, 0 if is_fresh else watch_s)
+            if not is_fresh:
+                yield Difference("shared" if is_shared else "cache", "stays behind", "", "", read)

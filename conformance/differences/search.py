@@ -1,0 +1,103 @@
+"""Plays one seed, and turns its differences into shrunk findings."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from conformance.differences.compare import GRAVE, Difference
+from conformance.differences.exceptions import explanation
+from conformance.differences.messages import Request
+from conformance.differences.pair import LEADERS, Pair
+from conformance.differences.sequences import Saved
+from conformance.differences.shrink import shrink
+
+WATCH_S = 0.25
+REPEATS_S = (0.3, 2.0)
+"""A difference counts if it shows again with each of these times to catch up."""
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A difference, and the steps of which the last brings it about."""
+
+    difference: Difference
+    steps: list[Request]
+
+    def __str__(self) -> str:
+        found = self.difference
+        lines = [found.kind, *(f"    {step}" for step in self.steps), f"  at {found.read or 'the last request'}"]
+        return "\n".join([*lines, f"  ours: {json.dumps(found.ours)[:700]}", f"  real: {json.dumps(found.real)[:700]}"])
+
+    def save(self, folder: Path, prefix: str, layout: str) -> Path:
+        """Write it as a sequence."""
+        found = self.difference
+        folder.mkdir(parents=True, exist_ok=True)
+        path = folder / f"{prefix}-{'-'.join(re.findall('[a-z0-9]+', found.kind.lower()))}.json"
+        path.write_text(Saved(found.kind, layout in LEADERS, self.steps, [found.read] if found.read else []).text())
+        return path
+
+
+class Search:
+    """`counts` has what was seen and is no failure. At most `shrinks` findings are shrunk, since that takes long."""
+
+    def __init__(self, pair: Pair, shrinks: int) -> None:
+        self._pair, self._shrinks = pair, shrinks
+        self.counts: Counter[str] = Counter()
+
+    def run(self, steps: list[Request], reads: Sequence[Request]) -> list[Finding]:
+        """One finding for each kind of difference that repeats and that the manual does not explain."""
+        self._pair.reset()  # agents that do not start are an error, not a finding
+        findings: dict[str, Finding] = {}
+        for noted in list(self._noted(steps, reads)):
+            if noted.difference.kind not in findings and (finding := self._examined(noted)):
+                findings[noted.difference.kind] = finding
+        return list(findings.values())
+
+    def _noted(self, steps: list[Request], reads: Sequence[Request]) -> Iterator[Finding]:
+        """A write that makes the states differ is taken back, so that it hides nothing."""
+        begin = 0
+        while begin < len(steps):
+            for at, found in enumerate(self._pair.play(steps, reads, WATCH_S, begin), begin):
+                self.counts["writes"] += 1
+                begin, so_far = at + 1, steps[: at + 1]
+                causes = [each for each in found if each.harm in ("crash", "status")]
+                causes = causes or [each for each in found if each.harm in GRAVE]
+                open_ones = [each for each in causes or found if not self._is_counted(each, so_far)]
+                yield from (Finding(each, so_far) for each in (open_ones[:1] if causes else open_ones))
+                if causes:
+                    steps, begin = steps[:at] + steps[at + 1 :], at
+                    break
+
+    def _is_counted(self, difference: Difference, steps: list[Request]) -> bool:
+        if difference.harm == "shared":
+            self.counts["changes that the blocking queries or caches of both miss"] += 1
+        elif documented := explanation(difference, steps):
+            self.counts[f"documented in {documented.page}: {documented.line}"] += 1
+        else:
+            return False
+        return True
+
+    def _examined(self, noted: Finding) -> Finding | None:
+        first, steps = noted.difference, noted.steps
+        if first.harm == "crash":
+            return noted
+        for watch_s in REPEATS_S if first.may_be_delay else REPEATS_S[:1]:
+            if not self._shown(first, steps, watch_s):
+                self.counts[f"did not repeat: {first.kind}"] += 1
+                return None
+        if self._shrinks:
+            self._shrinks -= 1
+            steps = shrink(steps, lambda fewer: self._shown(first, fewer, WATCH_S))
+            if shown := self._shown(first, steps, REPEATS_S[-1]):
+                return Finding(shown, steps)
+        return noted
+
+    def _shown(self, first: Difference, steps: list[Request], watch_s: float) -> Difference | None:
+        begin = 0 if "Index" in first.where else len(steps) - 1  # an index is named by the step at which it is seen
+        *_, last = self._pair.play(steps, [first.read] if first.read else [], watch_s * first.may_be_delay, begin)
+        return next((each for each in last if each.kind == first.kind and not explanation(each, steps)), None)

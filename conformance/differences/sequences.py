@@ -1,0 +1,105 @@
+"""Shrunk sequences as files, and the answers of one agent to them.
+
+A file has `about`, `mixed`, `requests` and `reads`. A request is `[method, path, body]`, with a fourth item for `token`
+and `makes` where needed; without `makes`, what a request creates is numbered by its kind. A read is a path, `A:name`,
+`SRV:name` or `ENVOY:proxy`, or a list of that and a token.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from conformance.differences.caller import Caller
+from conformance.differences.families import read_of
+from conformance.differences.messages import SNAPSHOT, Json, Request
+
+SEQUENCES = Path(__file__).parent / "sequences"
+RECORDINGS = Path(__file__).parent / "recordings"
+CATCH_UP_S = 1.5
+"""The pause before local services and proxies are read."""
+CREATIONS = {
+    ("PUT", "/v1/session/create"): "session",
+    ("POST", "/v1/connect/intentions"): "intention",
+    ("POST", "/v1/query"): "query",
+    ("PUT", "/v1/acl/policy"): "policy",
+    ("PUT", "/v1/acl/role"): "role",
+    ("GET", SNAPSHOT): "snapshot",
+}
+
+
+@dataclass(frozen=True)
+class Saved:
+    """A sequence. `mixed` says that it was found between servers of one cluster."""
+
+    about: str
+    mixed: bool
+    steps: list[Request]
+    reads: list[Request]
+
+    @property
+    def needs_acls(self) -> bool:
+        return any(each.token or each.path.startswith("/v1/acl/") for each in (*self.steps, *self.reads))
+
+    def text(self) -> str:
+        """The content of its file."""
+        requests = []
+        for step in self.steps:
+            more = {name: value for name in ("token", "makes") if (value := getattr(step, name))}
+            requests.append([step.method, step.path, step.body, *([more] if more else [])])
+        reads = [[_named(read), read.token] if read.token else _named(read) for read in self.reads]
+        head = f'"about": {json.dumps(self.about)},\n"mixed": {json.dumps(self.mixed)}'
+        return f'{{\n{head},\n"requests": {one_per_line(requests)},\n"reads": {json.dumps(reads)}\n}}\n'
+
+    def answers(self, caller: Caller, pause: Callable[[float], object]) -> list[Json]:
+        """What an agent in the empty state says: to each step, and to each read when its answer has changed."""
+        said: list[Json] = []
+        latest = {read: caller.read(read) for read in self.reads}
+        for step in self.steps:
+            reply = caller.write(step)
+            said.append({"request": str(step), "status": reply.status, "body": reply.body})
+            if any(read.is_local for read in self.reads):
+                pause(CATCH_UP_S)
+            for read in self.reads:
+                before, now = latest[read], caller.read(read)
+                if (now.status, now.body) != (before.status, before.body) or step is self.steps[-1]:
+                    said.append({"read": str(read), "status": now.status, "body": now.body})
+                latest[read] = now
+        return said
+
+
+def _named(read: Request) -> str:
+    return read.path if read.method == "GET" else f"{read.method}:{read.path}"
+
+
+def one_per_line(items: list[Any]) -> str:
+    """A JSON list that reads well in a diff."""
+    return "[\n" + ",\n".join(f" {json.dumps(each)}" for each in items) + "\n]"
+
+
+def names() -> list[str]:
+    """Of all saved sequences."""
+    return sorted(path.stem for path in SEQUENCES.glob("*.json"))
+
+
+def load(name: str) -> Saved:
+    """A saved sequence."""
+    return parse((SEQUENCES / f"{name}.json").read_text())
+
+
+def parse(text: str) -> Saved:
+    """The sequence in a file's content."""
+    document, steps = json.loads(text), []
+    made: Counter[str] = Counter()
+    for method, path, body, *more in document["requests"]:
+        options = dict(*more)
+        if what := CREATIONS.get((method, path)):
+            made[what] += 1
+            options.setdefault("makes", f"<{what}{made[what]}>")
+        steps.append(Request(method, path, body, **options))
+    reads = [read_of(each) if isinstance(each, str) else read_of(*each) for each in document["reads"]]
+    return Saved(document["about"], document["mixed"], steps, reads)

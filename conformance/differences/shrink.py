@@ -1,0 +1,48 @@
+"""Fewer and smaller requests that still show a difference."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from conformance.differences.messages import Request
+
+NEEDED = {"Verb", "Kind", "Name", "Node", "Address", "Service", "Check", "CheckID", "Key", "Action", "LockDelay"}
+"""Members without which a request is merely refused, or a lock waits."""
+
+
+def smaller(value: Any) -> Iterator[Any]:
+    """The value with one member or item less, at any depth."""
+    if isinstance(value, dict):
+        spare = [
+            key
+            for key in value
+            if len(value) > 1 and not (key in NEEDED and (isinstance(value[key], str) or "Verb" in value))
+        ]
+        yield from ({k: v for k, v in value.items() if k != key} for key in spare)
+        yield from (value | {key: less} for key in value for less in smaller(value[key]))
+    elif isinstance(value, list):
+        yield from (value[:at] + value[at + 1 :] for at in range(len(value)))
+        yield from ([*value[:at], less, *value[at + 1 :]] for at in range(len(value)) for less in smaller(value[at]))
+
+
+def shrink(steps: list[Request], shows: Callable[[list[Request]], object]) -> list[Request]:
+    """Fewer steps and smaller bodies that still show the difference at the last step."""
+    size = len(steps) // 2
+    while size:
+        for at in reversed(range(0, len(steps) - 1, size)):
+            if shows(less := steps[:at] + steps[min(at + size, len(steps) - 1) :]):
+                steps = less
+        size = min(size, len(steps)) // 2
+    for at in reversed(range(len(steps))):
+        skip = 0
+        while skip < len(bodies := list(smaller(steps[at].body))):
+            if shows(less := [*steps[:at], replace(steps[at], body=bodies[skip]), *steps[at + 1 :]]):
+                steps = less
+            else:
+                skip += 1
+    for at in reversed(range(len(steps) - 1)):
+        if shows(less := steps[:at] + steps[at + 1 :]):
+            steps = less
+    return steps

@@ -1,0 +1,83 @@
+"""A server of ours in virtual time, as a `Line`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from conformance.differences.agents import GRPC_PORT, LATER, SILENCE_S, TIMEOUT_S, configuration, prepare
+from conformance.differences.caller import Caller
+from conformance.differences.messages import SNAPSHOT, Reply
+from conformance.differences.xds_stream import Stream
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.sim.cluster import Cluster
+from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.sim.http_client import request
+from pyconsul_agent.sim.world import World
+from testbed.processes import DNS_PORT, HTTP_PORT
+
+
+class SimulatedLine:
+    """Each call runs the world until its answer has come."""
+
+    address = "10.9.0.11"
+
+    def __init__(self, world: World) -> None:
+        self._world, self._net = world, make_env(world, world.host("10.9.0.200")).net
+
+    def pause(self, seconds: float) -> None:
+        """Let virtual time pass."""
+        self._world.run(asyncio.sleep(seconds))
+
+    def http(self, method: str, path: str, data: bytes = b"", token: str = "") -> Reply:
+        asking = request(self._net, (self.address, HTTP_PORT), method, path, data, timeout_s=TIMEOUT_S, token=token)
+        answer = self._world.run(asking)
+        return Reply(answer.status, answer.body, int(answer.headers.get("x-consul-index", 0)))
+
+    def datagram(self, question: bytes) -> bytes:
+        async def exchange() -> bytes:
+            replies: asyncio.Queue[bytes] = asyncio.Queue()
+            udp = await self._net.datagrams(lambda data, _: replies.put_nowait(data), "0.0.0.0", 0)
+            with contextlib.closing(udp):
+                udp.send(question, (self.address, DNS_PORT))
+                return await asyncio.wait_for(replies.get(), TIMEOUT_S)
+
+        return self._world.run(exchange())
+
+    def converse(self, stream: Stream) -> None:
+        async def exchange() -> None:
+            reader, writer = await open_stream(self._net, self.address, GRPC_PORT)
+            with contextlib.closing(writer), contextlib.suppress(TimeoutError):
+                while not stream.is_complete:
+                    writer.write(stream.outgoing())
+                    if not (data := await asyncio.wait_for(reader.read(65536), SILENCE_S)):
+                        raise ConnectionError("the agent closed an xDS connection")
+                    stream.feed(data)
+
+        self._world.run(exchange())
+
+    def wait_for(self, look: Callable[[], Any], what: str) -> None:
+        for _ in range(int(TIMEOUT_S)):
+            if look():
+                return
+            self.pause(1)
+        raise TimeoutError(what)
+
+
+@contextlib.contextmanager
+def simulated(*, acl: bool) -> Iterator[SimulatedLine]:
+    """A server that presents 1.16.4, in the state at which real ones begin a sequence. It may log no defect."""
+    with World(seed=1) as world:
+        cluster, line = Cluster(world), SimulatedLine(world)
+        node = cluster.add(
+            "server0", line.address, **configuration(LATER, acl=acl), bootstrap=True, present_version=LATER
+        )
+        node.start()
+        world.run(cluster.until("the server runs", lambda: node.running, TIMEOUT_S))
+        prepare(Caller(line), LATER)
+        assert line.http("PUT", SNAPSHOT, line.http("GET", SNAPSHOT).body).status == 200
+        yield line
+        world.run(cluster.stop())
+        assert cluster.complaints == []

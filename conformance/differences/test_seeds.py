@@ -1,0 +1,37 @@
+"""Our agents beside a real Consul. `pytest conformance/differences --help` lists the options."""
+
+from pathlib import Path
+
+import pytest
+
+from conformance.differences import sequences
+from conformance.differences.agents import LATER
+from conformance.differences.families import reads_of
+from conformance.differences.pair import LEADERS
+from conformance.differences.search import Search
+from conformance.differences.writes import Writer
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig, record_property):
+    """A failure lists its findings, each with the file of its sequence."""
+    later = pytestconfig.getoption("beside") == LATER
+    search = Search(pair_of(layout, family == "acl"), pytestconfig.getoption("shrinks"))
+    findings = search.run(Writer(seed, family).sequence(later=later), reads_of(family, later=later))
+    for what, count in search.counts.items():
+        record_property(what, count)
+    if findings:
+        folder = Path(pytestconfig.getoption("findings"))
+        texts = [f"{each}\n  saved as {each.save(folder, f'{family}-{seed}', layout)}" for each in findings]
+        pytest.fail("\n\n".join([f"--layouts {layout} --families {family} --seeds {seed}", *texts]), pytrace=False)
+
+
+@pytest.mark.parametrize("name", [name for name in sequences.names() if sequences.load(name).mixed])
+@pytest.mark.parametrize("leader", LEADERS)
+def test_a_saved_sequence_splits_no_cluster(leader, name, pair_of, pytestconfig):
+    """A recording cannot show how one make applies the log of the other."""
+    if pytestconfig.getoption("beside") != LATER:
+        pytest.skip(f"the sequences are for Consul {LATER}")
+    saved = sequences.load(name)
+    assert [str(each) for each in Search(pair_of(leader, saved.needs_acls), 0).run(saved.steps, saved.reads)] == []

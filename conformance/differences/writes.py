@@ -1,0 +1,167 @@
+"""The sequence of a seed, and the writes that only some families draw: local services and fields after 1.10."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
+from conformance.differences.messages import JUST_BEFORE, SECRETS, SNAPSHOT, Json, Request
+from conformance.differences.shrink import smaller
+from conformance.differences.state_writes import StateWriter
+
+LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
+"""What `StateWriter` draws and 1.10.11 lacks."""
+NEVER = "9000h"
+"""An interval after which no check is due while a seed runs."""
+
+
+class Writer(StateWriter):
+    """Makes the requests of one seed."""
+
+    def sequence(self, *, later: bool = True) -> list[Request]:
+        """All of them; without `later`, only what 1.10.11 knows."""
+        family = FAMILIES[self.family]
+        pairs = [word.split(":") for word in family.writes.split()]
+        names = [name for name, weight in pairs for _ in range(int(weight))]
+        steps = [Request("PUT", "/v1/catalog/register", {"Node": node, "Address": "10.0.0.1"}) for node in NODES]
+        if self.family == "envoy" and self.random.random() < 0.7:  # routers, splitters and permissions need it
+            defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+            steps.append(Request("PUT", "/v1/config", defaults))
+        while len(steps) < family.length:
+            draw, earlier = self.random.random(), self.one(*steps[-12:])
+            # A leader that begins anew reaps nodes with a serfHealth; local services come back at a random time.
+            if draw < 0.02 and "serfHealth" not in str(steps) and not family.is_local:
+                steps.append(Request("PUT", SNAPSHOT, JUST_BEFORE))
+            elif draw < 0.2 and not earlier.makes:  # the same again, or with one member less
+                body = earlier.body if family.is_local else self.one(earlier.body, *smaller(earlier.body))
+                steps.append(replace(earlier, body=self.one(earlier.body, body)))
+            else:
+                name = self.one(*names)
+                token = self.one("", *SECRETS) if self.family == "acl" and name != "acl" else ""
+                steps.append(replace(getattr(self, name)(), token=token))
+        return steps if later else [_as_of_1_10(step) for step in steps]
+
+    # --- services of the agent ------------------------------------------------------------------------------------
+
+    def probe(self) -> Json:
+        """A check that never runs; its target is the agent itself."""
+        targets = [{"HTTP": "http://<self>:8500/v1/status/leader"}, {"GRPC": "<self>:8502/a"}, {"TCP": "<self>:8500"}]
+        check = self.one({"TTL": NEVER}, *({"Interval": NEVER} | each for each in targets))
+        return check | self.some(0.5, Status="passing") | self.some(0.15, Notes="note", Timeout="3s")
+
+    def local_proxy(self, name: str) -> Json:
+        config = self.some(0.4, connect_timeout_ms=9, protocol="http", limits={"max_connections": 2})
+        upstreams = [
+            {"DestinationName": other, "LocalBindPort": 9000 + place} | self.some(0.2, Config=config)
+            for place, other in enumerate(self.few([each for each in SERVICES if each != name], 1))
+        ]
+        path = {"Path": "/a", "LocalPathPort": 80, "ListenerPort": 9100} | self.some(0.3, Protocol="http2")
+        expose = self.some(0.6, Checks=True, Paths=[path])
+        config = self.some(0.5, protocol="http", local_request_timeout_ms=7, bind_port=9200)
+        return {"Upstreams": upstreams} | self.some(0.35, Expose=expose) | self.some(0.2, Config=config)
+
+    def local(self) -> Request:
+        name = self.one("web", "web", "web", "db", *GATEWAYS)
+        body: Json = {"Name": name, "Port": 80, "Address": "<self>"}
+        body |= self.some(0.2, Tags=["v1"], Meta={"v": "1"}, Weights={"Passing": 5, "Warning": 1})
+        if name in GATEWAYS:
+            body["Kind"] = "ingress-gateway" if name == "in" else "terminating-gateway"
+        else:  # a check of its own keeps the sidecar from being probed
+            sidecar = {"Proxy": self.local_proxy(name), "Check": {"TTL": NEVER, "Status": "passing"}}
+            body |= {"Connect": {"SidecarService": sidecar}} | self.some(0.6, Check=self.probe())
+        return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
+
+    def local_check(self) -> Request:
+        name = self.one("c1", "c2")
+        if self.random.random() < 0.3:
+            return Request("PUT", f"/v1/agent/check/deregister/{name}")
+        body = {"Name": name} | self.probe() | self.some(0.8, ServiceID=self.one("web", "db"))
+        return Request("PUT", "/v1/agent/check/register", body)
+
+    def local_end(self) -> Request:
+        name = self.one("web", "db", "web-sidecar-proxy", *GATEWAYS)
+        maintenance = f"maintenance/{name}?enable={self.one('true', 'false')}"
+        return Request("PUT", f"/v1/agent/service/{self.one(f'deregister/{name}', maintenance)}")
+
+    def instance(self) -> Request:
+        """An instance on another node, which becomes an endpoint."""
+        name, slot = self.one(*SERVICES), self.one(1, 2, 3)
+        service = {"ID": f"s{slot}", "Service": name, "Port": 80 + slot} | self.some(
+            0.4, Meta={"v": "1"}, Weights={"Passing": 5, "Warning": self.one(0, 2)}, Address="10.2.0.1"
+        )
+        proxy = {"Kind": "connect-proxy", "Service": f"{name}-proxy", "Proxy": {"DestinationServiceName": name}}
+        check = {"CheckID": f"c{slot}", "Name": "check", "ServiceID": f"s{slot}"}
+        body = {"Node": self.one(*NODES), "Address": "10.0.0.1", "Service": service | self.one({}, proxy, proxy)}
+        body |= self.some(0.5, Check=check | {"Status": self.one("passing", "warning", "critical")})
+        return Request("PUT", "/v1/catalog/register", body)
+
+    # --- fields after 1.10 ----------------------------------------------------------------------------------------
+
+    def later_register(self) -> Request:
+        service, locality = self.service(), {"Region": "r"} | self.some(0.5, Zone="z")
+        if "Proxy" in service:
+            upstream = {"DestinationName": "db", "LocalBindPort": 1} | self.some(0.5, DestinationPeer="p")
+            path = {"Path": "/a", "LocalPathPort": 80, "ListenerPort": 9100}
+            service["Proxy"] |= self.some(
+                0.3, AccessLogs={"Enabled": True}, MutualTLSMode="strict", Upstreams=[upstream],
+                Expose=self.some(0.6, Checks=True, Paths=[path]),
+            )  # fmt: skip
+        definition = self.one({"UDP": "<self>:8600"}, {"OSService": "a"}, {"TCP": "<self>:8500", "TCPUseTLS": True},
+                              {"H2PING": "<self>:8502", "H2PingUseTLS": True})  # fmt: skip
+        check = self.check(service["ID"]) | {"Definition": definition} | self.some(0.3, Interval="9s", Timeout="1s")
+        body = self.node("NodeMeta") | {"Service": service | self.some(0.3, Locality=locality)}
+        return Request("PUT", "/v1/catalog/register", body | self.some(0.4, Check=check, Locality=locality))
+
+    def later_entry(self) -> Request:
+        name, other = self.one(*SERVICES), self.one(*SERVICES)
+        passive = {"MaxFailures": 2} | self.some(
+            0.5, EnforcingConsecutive5xx=50, MaxEjectionPercent=20, BaseEjectionTime="9s"
+        )
+        upstream = self.some(0.6, PassiveHealthCheck=passive, BalanceOutboundConnections="exact_balance")
+        tls = self.some(0.6, TLSMinVersion=self.one("TLSv1_2", "TLSv1_3"), TLSMaxVersion="TLSv1_3")
+        headers = self.some(0.6, Add={"a": "b"}, Set={"c": "d"}, Remove=["e"])
+        target = {"Service": other} | self.some(0.3, RequestHeaders=headers, ResponseHeaders=headers)
+        failover = {"Targets": [{"Service": other} | self.some(0.3, Peer="p")]}
+        behind = {"Name": other} | self.some(0.3, MaxConnections=3, RequestHeaders=headers, PassiveHealthCheck=passive)
+        listener = {"Port": 80, "Protocol": "http", "Services": [behind]} | self.some(0.3, TLS={"Enabled": True} | tls)
+        retries = self.some(0.4, RetryOn=["reset"], IdleTimeout="2s")
+        entries: list[tuple[str, str, Json]] = [
+            ("service-defaults", name, {"Protocol": "http"} | self.some(
+                0.3, LocalConnectTimeoutMs=5, LocalRequestTimeoutMs=6, BalanceInboundConnections="exact_balance",
+                MutualTLSMode=self.one("strict", "permissive"), UpstreamConfig={"Defaults": upstream})),
+            ("proxy-defaults", "global", {"Config": {"protocol": "http"}} | self.some(
+                0.3, AccessLogs={"Enabled": True} | self.some(0.4, Type="file", Path="/a", TextFormat="a"),
+                MutualTLSMode="strict", Expose={"Checks": True}, FailoverPolicy={"Mode": "sequential"})),
+            ("mesh", "mesh", self.some(
+                0.4, TLS={"Incoming": tls}, HTTP={"SanitizeXForwardedClientCert": True},
+                AllowEnablingPermissiveMutualTLS=True, Peering={"PeerThroughMeshGateways": True})),
+            ("service-resolver", name, self.one(
+                {"Failover": {"*": failover}}, {"Redirect": {"Service": other, "Peer": "p"}},
+                {"RequestTimeout": "4s"})),
+            ("service-router", name, {"Routes": [{"Destination": target | retries}]}),
+            ("service-splitter", name, {"Splits": [{"Weight": 100} | target]}),
+            ("ingress-gateway", "in", {"Listeners": [listener]} | self.some(
+                0.3, Defaults={"MaxConnections": 2}, TLS=tls)),
+            ("service-intentions", name, {"Sources": [{"Name": other} | self.verdict() | self.some(0.5, Peer="p")]}),
+            ("exported-services", "default", {"Services": [{"Name": other, "Consumers": [{"Peer": "p"}]}]}),
+            ("jwt-provider", "j", {"JSONWebKeySet": {"Local": {"JWKS": "e30="}}} | self.some(0.5, Issuer="i")),
+        ]  # fmt: skip
+        kind, name, members = self.one(*entries)
+        return Request("PUT", "/v1/config", {"Kind": kind, "Name": name} | members)
+
+
+def _as_of_1_10(step: Request) -> Request:
+    is_entry_deletion = step.method == "DELETE" and step.path.startswith("/v1/config/")
+    return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=_earlier(step.body))
+
+
+def _earlier(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_earlier(each) for each in value]
+    if not isinstance(value, dict):
+        return "get" if value == "get-or-empty" else value
+    later = LATER_MEMBERS | {"service-resolver": {"RequestTimeout"}, "service-defaults": {"Destination"}}.get(
+        value.get("Kind"), set()
+    )
+    return {key: _earlier(each) for key, each in value.items() if key not in later}

@@ -1,0 +1,115 @@
+"""A client of incremental xDS without I/O: it asks for a proxy's resources as Envoy does, and decodes them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import DataReceived, ResponseReceived, TrailersReceived
+
+from conformance.differences.messages import Json
+from pyconsul_agent.wire import grpc, protobuf, xds
+from pyconsul_agent.wire.protobuf import bytes_field, number_field
+
+ENVOY_MINOR = 26
+"""The latest Envoy that Consul 1.16.4 knows."""
+
+
+def decode(message: str, data: bytes) -> Json:
+    """One of Envoy's messages with the names of its fields; those that our schema lacks go by their numbers."""
+    fields = {number: (name, kind) for name, (number, kind) in xds.fields_of(message).items()}
+    document: Json = {}
+    for number, _, raw in protobuf.fields_of(data):
+        name, kind = fields.get(number, (str(number), "bytes"))
+        if kind[0] == "*":
+            document.setdefault(name, []).append(_value(kind[1:], raw))
+        elif kind[0] == "%":
+            entry = _parts(raw)
+            document.setdefault(name, {})[entry[1].decode()] = _value(kind[1:], entry.get(2, b""))
+        elif kind[0] == "?":
+            document[name] = _value(kind[1:], _parts(raw).get(1, 0))
+        elif raw or xds.is_known(kind) or kind == "duration":  # a scalar's zero is the same as its absence
+            document[name] = _value(kind, raw)
+    return document
+
+
+def _parts(data: bytes) -> dict[int, Any]:
+    return {number: value for number, _, value in protobuf.fields_of(data)}
+
+
+def _value(kind: str, raw: Any) -> Any:
+    if isinstance(raw, int):
+        return next((name for name, number in xds.values_of(kind).items() if number == raw), raw)
+    if kind == "string":
+        return raw.decode()
+    if kind == "duration":
+        return _parts(raw).get(1, 0) + _parts(raw).get(2, 0) / 1e9
+    if kind == "any":
+        parts = _parts(raw)
+        return _value(parts.get(1, b"").decode().removeprefix(xds.TYPE_PREFIX), parts.get(2, b""))
+    return decode(kind, raw) if xds.is_known(kind) else raw.hex()
+
+
+def _route_names(value: Any) -> set[str]:
+    if isinstance(value, dict):
+        return {value["route_config_name"]} if "route_config_name" in value else _route_names(list(value.values()))
+    return set().union(*map(_route_names, value)) if isinstance(value, list) else set()
+
+
+class Stream:
+    """`held` has the resources by type and name; `error` says why the agent ended the stream."""
+
+    def __init__(self, proxy: str) -> None:
+        self.held: dict[str, dict[str, Json]] = {}
+        self.error = ""
+        self._wanted: dict[str, set[str]] = {xds.CLUSTERS: set(), xds.LISTENERS: set()}
+        self._cutter = grpc.MessageCutter()
+        self._h2 = H2Connection(H2Configuration(header_encoding="ascii"))
+        self._h2.initiate_connection()
+        head = {":method": "POST", ":scheme": "http", ":path": xds.PATH, ":authority": "agent"}
+        self._h2.send_headers(1, [*head.items(), ("content-type", "application/grpc")])
+        version = bytes_field(8, bytes_field(1, number_field(1, 1) + number_field(2, ENVOY_MINOR)))
+        node = bytes_field(1, bytes_field(1, proxy.encode()) + bytes_field(6, b"envoy") + version)
+        self._send(xds.CLUSTERS, node)
+        self._send(xds.LISTENERS, node)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all has come that was asked for."""
+        has_all = all(kind in self.held and names <= self.held[kind].keys() for kind, names in self._wanted.items())
+        return has_all or bool(self.error)
+
+    def outgoing(self) -> bytes:
+        """What is to be sent now."""
+        return self._h2.data_to_send()
+
+    def feed(self, data: bytes) -> None:
+        """Take what has arrived."""
+        for event in self._h2.receive_data(data):
+            if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_ended:
+                self.error = f"ended with {grpc.decode_status(dict(event.headers))}"
+            elif isinstance(event, DataReceived):
+                self._h2.acknowledge_received_data(event.flow_controlled_length, 1)
+                for message in self._cutter.feed(event.data):
+                    self._accept(decode("envoy.service.discovery.v3.DeltaDiscoveryResponse", message))
+
+    def _send(self, kind: str, fields: bytes) -> None:
+        self._h2.send_data(1, grpc.encode_message(bytes_field(2, kind.encode()) + fields))
+
+    def _accept(self, response: Json) -> None:
+        kind = response["type_url"]
+        held = self.held.setdefault(kind, {})
+        held.update({each["name"]: each["resource"] for each in response.get("resources", ())})
+        for name in response.get("removed_resources", ()):
+            held.pop(name, None)
+        if kind == xds.CLUSTERS:
+            self._subscribe(xds.ENDPOINTS, {name for name, each in held.items() if each.get("type") == "EDS"})
+        elif kind == xds.LISTENERS:
+            self._subscribe(xds.ROUTES, _route_names(list(held.values())))
+        self._send(kind, bytes_field(6, response["nonce"].encode()))
+
+    def _subscribe(self, kind: str, names: set[str]) -> None:
+        if new := names - self._wanted.get(kind, set()):
+            self._wanted.setdefault(kind, set()).update(new)
+            self._send(kind, b"".join(bytes_field(3, name.encode()) for name in sorted(new)))
