@@ -58,6 +58,8 @@ SIMULATE = "python -m pyconsul_agent.simulate --quiet"
 NO_SHORTCUTS = "env PYCONSUL_SHORTCUTS=0"
 HTTP_LATER = "python -m conformance.http.later"
 DNS_LATER = "python -m conformance.dns.golden --later"
+DIFFERENCES = "pytest conformance/differences"
+SEEDS = f"{DIFFERENCES}/test_seeds.py -n 4 -rs"
 STEPS = (
     Step("types", quick="mypy", lane=2),
     Step("format", quick="ruff format --check --no-cache"),
@@ -65,6 +67,7 @@ STEPS = (
     Step("tests", quick="pytest -n 2 -m 'not slow' --doctest-modules tests pyconsul_agent"),
     Step("simulation", quick=f"{SIMULATE} --seeds 2", short=f"{SIMULATE} --seed 3 --seeds 5", long="scripts/sim"),
     Step("vectors", quick="python -m conformance.vectors"),
+    Step("sequences", quick=f"{DIFFERENCES} -m 'not slow'"),
     Step("surface", quick="python -m conformance.released.surface"),
     Step("python_surface", quick="python -m conformance.released.python_surface"),
     Step("opens", quick="python -m conformance.released.opens"),
@@ -123,6 +126,10 @@ STEPS = (
     Step("real_client", short="pytest -m slow tests/integration/test_client_calls.py", lane=2),
     Step("connect_ca", short=f"{CONSUL_PEER} connect_ca", lane=2),
     Step("filters", long="python -m conformance.http.filter_peer --count 4000"),
+    Step("differences", long=f"{SEEDS} --seeds fresh:100 --layouts apart,clients,crossed -k a_seed"),
+    Step("mixed_seeds", long=f"{SEEDS} --seeds fresh:50 --layouts ours-leads,consul-leads"),
+    Step("default_seeds", long=f"{SEEDS} --seeds fresh:30 --layouts apart,ours-leads,consul-leads --beside 1.10.11"),
+    Step("control_seeds", long=f"{SEEDS} --seeds fresh:31 --layouts apart,clients,ours-leads --control -k a_seed"),
     Step("mutants", short="scripts/mutants --draw 5", long="scripts/mutants", lane=2),
     Step("gossip_fuzz", short="scripts/fuzz gossip --count 100000", long="scripts/fuzz gossip --count 5000000", lane=2),
     Step("dns_fuzz", short="scripts/fuzz_dns --count 80000 --seed 7", long="scripts/fuzz_dns", lane=2),

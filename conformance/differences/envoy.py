@@ -13,6 +13,7 @@ from conformance.differences.families import SERVICES
 from conformance.differences.messages import ROOT, Json
 from pyconsul_agent.wire import xds
 
+HTTP_RBAC = "envoy.filters.http.rbac"
 CALLS = [(source, path) for source in (*SERVICES, "other") for path in ("/a", "/b")]
 
 
@@ -68,10 +69,14 @@ def _listener(listener: Json, routes: dict[str, Json]) -> Json:
 def _chain(chain: Json, routes: dict[str, Json]) -> Json:
     filters = [each.get("typed_config") or {} for each in chain.get("filters", ())]
     last = filters[-1] if filters else {}
-    filters += [each.get("typed_config") or {} for each in last.get("http_filters", ())]
-    rules = [each["rules"] for each in filters if "rules" in each]
     name = _at(last, "rds", "route_config_name")
     hosts = (last.get("route_config") or routes.get(name, {})).get("virtual_hosts", ())
+    # Ours has the rules for HTTP in the chain's only route, where they replace those of the filter.
+    per_route = [_at(route, "typed_per_filter_config", HTTP_RBAC, "rbac") for host in hosts for route in host["routes"]]
+    filters += list(filter(None, per_route)) or [
+        each.get("typed_config") or {} for each in last.get("http_filters", ())
+    ]
+    rules = [each["rules"] for each in filters if "rules" in each]
     sources = _at(chain, "filter_chain_match", "source_prefix_ranges") or ()
     return {
         "Names": sorted(_at(chain, "filter_chain_match", "server_names") or ()),

@@ -39,7 +39,7 @@ def shrink(steps: list[Request], shows: Callable[[list[Request]], object]) -> li
         skip = 0
         while skip < len(bodies := list(smaller(steps[at].body))):
             if shows(less := [*steps[:at], replace(steps[at], body=bodies[skip]), *steps[at + 1 :]]):
-                steps = less
+                steps, skip = less, max(0, skip - 1)  # a member that is now alone is no longer offered
             else:
                 skip += 1
     for at in reversed(range(len(steps) - 1)):

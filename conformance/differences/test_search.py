@@ -1,0 +1,70 @@
+"""The parts of the search itself: exceptions, shrinking, files of sequences, verdicts of RBAC rules."""
+
+import pytest
+
+from conformance.differences import envoy, sequences
+from conformance.differences.compare import Difference
+from conformance.differences.exceptions import EXCEPTIONS, EXCEPTIONS_MAX, explanation
+from conformance.differences.families import FAMILIES, read_of
+from conformance.differences.messages import SECRETS, Request
+from conformance.differences.shrink import shrink
+from conformance.differences.writes import Writer
+from testbed.processes import ROOT
+
+
+def register(**members):
+    """A write to the catalog."""
+    return Request("PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1"} | members)
+
+
+@pytest.mark.parametrize("exception", EXCEPTIONS, ids=lambda each: each.line[:40])
+def test_an_exception_quotes_one_line_of_the_manual(exception):
+    """It ends when its line does."""
+    assert (ROOT / "docs" / exception.page).read_text().count(exception.line) == 1
+
+
+def test_exceptions_are_few():
+    """Any further difference is mended."""
+    assert len(EXCEPTIONS) <= EXCEPTIONS_MAX
+
+
+def test_an_exception_covers_neither_another_request_nor_another_difference():
+    """A lower index, or the refusal of a registration with a service, is still reported."""
+    refusal, read = Difference("status", "403 for 200 Permission denied", "", True), read_of("/v1/catalog/nodes")
+    assert explanation(refusal, [register()])
+    assert not explanation(refusal, [register(), register(Service={"Service": "web"})])
+    assert explanation(Difference("index", "higher", 9, 8, read), [register()])
+    assert not explanation(Difference("index", "lower", 8, 9, read), [register()])
+    assert not explanation(Difference("state", ".ModifyIndex", 9, 8, read), [register(), register(Node="N1")])
+
+
+def test_shrinking_leaves_the_steps_and_members_that_matter():
+    """Here a tag in one step, and the last step."""
+    steps = [register(), register(Service={"Tags": ["a", "b"], "Port": 1}, ID="x"), register(), register(ID="y")]
+    assert shrink(steps, lambda fewer: "'b'" in str(fewer)) == [register(Service={"Tags": ["b"]}), register()]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_seed_gives_the_same_steps_again_and_its_file_keeps_them(family):
+    """With their tokens and placeholders."""
+    reads = [read_of("A:web.virtual"), read_of("/v1/kv/a", SECRETS[0])]
+    text = sequences.Saved("about", True, Writer(7, family).sequence(), reads).text()
+    assert sequences.parse(text) == sequences.Saved("about", True, Writer(7, family).sequence(), reads)
+
+
+def test_beside_1_10_no_later_member_is_written():
+    """Our default version takes them, and 1.10.11 does not."""
+    for later in (True, False):
+        text = str([Writer(seed, family).sequence(later=later) for seed in range(30) for family in ("kv", "mesh")])
+        assert {word in text for word in ("Locality", "get-or-empty", "Targets", "'Addresses'")} == {later}
+
+
+def test_rules_that_list_the_allowed_equal_those_that_list_the_denied():
+    """Ours are of the first form, Consul's of either."""
+    by_suffix = {"authenticated": {"principal_name": {"suffix": "/svc/web"}}}
+    by_pattern = {"authenticated": {"principal_name": {"safe_regex": {"regex": "^spiffe://.*/svc/web$"}}}}
+    for rules in (
+        {"policies": {"a": {"principals": [{"not_id": by_suffix}], "permissions": [{"any": 1}]}}},
+        {"action": "DENY", "policies": {"a": {"principals": [by_pattern], "permissions": [{"any": 1}]}}},
+    ):
+        assert [envoy.allows(rules, source, "/a") for source in ("web", "db")] == [False, True]
