@@ -20,6 +20,8 @@ PLACEHOLDER = re.compile(r"<\w+>")
 GENERATED_ID = re.compile(r"\b(?!0000)[0-9a-f]{8}-[0-9a-f-]{27}")
 COUNTER = re.compile(r'("Index":|"LastContact":|modify index )\d+( != \d+)?')
 ROW_INDEX = re.compile(r'(?<=(?:Create|Modify)Index":)[1-9]\d*')
+EXPOSED_PORT = re.compile(r'("ExposedPort":|<self>:)3\d{4}\b')
+"""Consul does not release all of these, so the next one depends on earlier sequences."""
 TIME_OR_HASH = re.compile(r'"2\d{3}-\d\d-\d\dT[^"]+"|(?<="Hash":)("[^"]+"|[1-9]\d*)')
 
 
@@ -104,6 +106,7 @@ class Caller:
         if not self.exact:
             text = ROW_INDEX.sub(lambda m: f'"<step {self._written.setdefault(m[0], self._step)}>"', text)
             text = TIME_OR_HASH.sub('"<varies>"', text.replace(self.line.address, "<self>"))
+            text = EXPOSED_PORT.sub(r"\g<1>30000", text)
         try:
             return json.loads(text)
         except ValueError:

@@ -1,6 +1,7 @@
 """What matters in a proxy's resources: where it listens, where traffic goes, and who is let in.
 
 Certificates, statistics and the spelling of rules are left out. RBAC rules count by their verdicts on some calls.
+Consul's aggregate clusters for failover count as our priorities do, and the cluster of an exposed path by its endpoint.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any
 
 from conformance.differences.families import SERVICES
 from conformance.differences.messages import ROOT, Json
-from pyconsul_agent.wire import xds
+from pyconsul_agent.wire import protobuf, xds
 
 HTTP_RBAC = "envoy.filters.http.rbac"
 CALLS = [(source, path) for source in (*SERVICES, "other") for path in ("/a", "/b")]
@@ -20,12 +21,30 @@ CALLS = [(source, path) for source in (*SERVICES, "other") for path in ("/a", "/
 def summary(held: dict[str, dict[str, Json]]) -> Json:
     """Listeners with their routes, and clusters with their endpoints, by name."""
     endpoints, routes = held.get(xds.ENDPOINTS, {}), held.get(xds.ROUTES, {})
+    clusters = {name: _cluster(each, endpoints.get(name, {})) for name, each in held.get(xds.CLUSTERS, {}).items()}
+    listeners = {name: _listener(each, routes) for name, each in held.get(xds.LISTENERS, {}).items()}
+    for name, each in held.get(xds.CLUSTERS, {}).items():
+        if members := _members(each):
+            clusters[name] = _by_priority([clusters.pop(member) for member in members])
+    for name in listeners:
+        if name.startswith("exposed_path_"):
+            for route in listeners[name]["Chains"][0]["Hosts"][0]["Routes"]:
+                route["Cluster"] = _at(clusters, route["Cluster"], "Endpoints")
     return {
-        "Listeners": {name: _listener(each, routes) for name, each in held.get(xds.LISTENERS, {}).items()},
-        "Clusters": {
-            name: _cluster(each, endpoints.get(name, {})) for name, each in held.get(xds.CLUSTERS, {}).items()
-        },
+        "Listeners": listeners,
+        "Clusters": {name: each for name, each in clusters.items() if not name.startswith("exposed_cluster_")},
     }
+
+
+def _members(cluster: Json) -> list[str]:
+    """Of an aggregate cluster. Our schema lacks its message, whose only field is their names."""
+    raw = bytes.fromhex(_at(cluster, "cluster_type", "typed_config") or "")
+    return [name.decode() for _, _, name in protobuf.fields_of(raw)]
+
+
+def _by_priority(members: list[Json]) -> Json:
+    endpoints = [each | {"Priority": at} for at, member in enumerate(members) for each in member["Endpoints"]]
+    return members[0] | {"Endpoints": sorted(endpoints, key=json.dumps)}
 
 
 def _at(document: Any, *names: str) -> Any:
@@ -53,7 +72,6 @@ def _cluster(cluster: Json, assignment: Json) -> Json:
     ]
     return {
         "Endpoints": sorted(endpoints, key=json.dumps),
-        "Members": _at(cluster, "cluster_type", "typed_config", "clusters"),
         "Balancer": cluster.get("lb_policy"),
         "Timeout": cluster.get("connect_timeout"),
         "Limits": [each for each in _at(cluster, "circuit_breakers", "thresholds") or () if each],

@@ -8,18 +8,33 @@ from typing import Any
 
 from conformance.differences.messages import Request
 
-NEEDED = {"Verb", "Kind", "Name", "Node", "Address", "Service", "Check", "CheckID", "Key", "Action", "LockDelay"}
+NEEDED = {
+    "Verb",
+    "Kind",
+    "Name",
+    "Node",
+    "Address",
+    "Service",
+    "Check",
+    "CheckID",
+    "Key",
+    "Action",
+    "LockDelay",
+    "TTL",
+    "Interval",
+}
 """Members without which a request is merely refused, or a lock waits."""
+
+
+def _is_needed(value: dict[str, Any], key: str) -> bool:
+    """A sidecar without its TTL check would be probed, at a random time."""
+    return isinstance(value[key], str) or "Verb" in value or (key == "Check" and "TTL" in (value[key] or ()))
 
 
 def smaller(value: Any) -> Iterator[Any]:
     """The value with one member or item less, at any depth."""
     if isinstance(value, dict):
-        spare = [
-            key
-            for key in value
-            if len(value) > 1 and not (key in NEEDED and (isinstance(value[key], str) or "Verb" in value))
-        ]
+        spare = [key for key in value if len(value) > 1 and not (key in NEEDED and _is_needed(value, key))]
         yield from ({k: v for k, v in value.items() if k != key} for key in spare)
         yield from (value | {key: less} for key in value for less in smaller(value[key]))
     elif isinstance(value, list):

@@ -34,9 +34,11 @@ class Watchers:
     def __init__(self, agent: Agent, caller: Caller) -> None:
         self._agent, self._caller = agent, caller
         self._parked: dict[Request, tuple[HTTPConnection, Reply]] = {}
+        self._expected: dict[Request, Any] = {}
 
     def close(self) -> None:
         """End them all."""
+        self._expected.clear()
         while self._parked:
             self._parked.popitem()[1][0].close()
 
@@ -64,9 +66,10 @@ class Watchers:
         return True
 
     def cache_follows(self, read: Request, now: Reply, timeout_s: float) -> bool:
-        """Whether the read with `?cached` comes to agree with `now`."""
+        """Whether the read with `?cached` comes to agree with `now`, if that has changed."""
         cached = replace(read, path=with_option(read.path, "cached"))
-        return until(lambda: _agree(self._caller.read(cached), now), timeout_s, every_s=0.02)
+        is_new, self._expected[read] = self._expected.get(read) != now.body, now.body
+        return not is_new or until(lambda: _agree(self._caller.read(cached), now), timeout_s, every_s=0.02)
 
     def _park(self, read: Request, seen: Reply, connection: HTTPConnection) -> None:
         headers = {"X-Consul-Token": read.token} if read.token else {}

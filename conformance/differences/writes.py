@@ -44,10 +44,14 @@ class Writer(StateWriter):
 
     # --- services of the agent ------------------------------------------------------------------------------------
 
-    def probe(self) -> Json:
-        """A check that never runs; its target is the agent itself."""
+    def probe(self, name: str) -> Json:
+        """A check that never runs; its target is the agent itself.
+
+        Each type has its own ID, since Consul goes on with the former check when one is given another type.
+        """
         targets = [{"HTTP": "http://<self>:8500/v1/status/leader"}, {"GRPC": "<self>:8502/a"}, {"TCP": "<self>:8500"}]
         check = self.one({"TTL": NEVER}, *({"Interval": NEVER} | each for each in targets))
+        check["CheckID"] = f"{name}-{list(check)[-1].lower()}"
         return check | self.some(0.5, Status="passing") | self.some(0.15, Notes="note", Timeout="3s")
 
     def local_proxy(self, name: str) -> Json:
@@ -69,14 +73,15 @@ class Writer(StateWriter):
             body["Kind"] = "ingress-gateway" if name == "in" else "terminating-gateway"
         else:  # a check of its own keeps the sidecar from being probed
             sidecar = {"Proxy": self.local_proxy(name), "Check": {"TTL": NEVER, "Status": "passing"}}
-            body |= {"Connect": {"SidecarService": sidecar}} | self.some(0.6, Check=self.probe())
+            body |= {"Connect": {"SidecarService": sidecar}} | self.some(0.6, Check=self.probe(name))
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def local_check(self) -> Request:
-        name = self.one("c1", "c2")
+        check = self.probe("c1")
+        name = check.pop("CheckID")
         if self.random.random() < 0.3:
             return Request("PUT", f"/v1/agent/check/deregister/{name}")
-        body = {"Name": name} | self.probe() | self.some(0.8, ServiceID=self.one("web", "db"))
+        body = {"Name": name} | check | self.some(0.8, ServiceID=self.one("web", "db"))
         return Request("PUT", "/v1/agent/check/register", body)
 
     def local_end(self) -> Request:
