@@ -20,8 +20,6 @@ from testbed.waiting import wait_for
 LATER, EARLIER = "1.16.4", "1.10.11"
 GRPC_PORT = 8502
 TIMEOUT_S = 30.0
-SILENCE_S = 0.5
-"""After which an xDS stream is taken to have nothing more to say."""
 
 
 @dataclass(frozen=True)
@@ -116,8 +114,8 @@ class Agent:
     def converse(self, stream: Stream) -> None:
         with socket.create_connection((self.address, GRPC_PORT), TIMEOUT_S) as tcp, contextlib.suppress(TimeoutError):
             tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            tcp.settimeout(SILENCE_S)
             while not stream.is_complete:
+                tcp.settimeout(stream.silence_s)
                 tcp.sendall(stream.outgoing())
                 if not (data := tcp.recv(65536)):
                     raise ConnectionError(f"{self.address} closed an xDS connection")

@@ -2,6 +2,7 @@
 
 Certificates, statistics and the spelling of rules are left out. RBAC rules count by their verdicts on some calls.
 Consul's aggregate clusters for failover count as our priorities do, and the cluster of an exposed path by its endpoint.
+A terminating gateway's service without endpoints counts as absent.
 """
 
 from __future__ import annotations
@@ -25,10 +26,14 @@ def summary(held: dict[str, dict[str, Json]]) -> Json:
     listeners = {name: _listener(each, routes) for name, each in held.get(xds.LISTENERS, {}).items()}
     for name, each in held.get(xds.CLUSTERS, {}).items():
         if members := _members(each):
-            clusters[name] = _by_priority([clusters.pop(member) for member in members])
-    for name in listeners:
+            clusters[name] = _by_priority([clusters.pop(member) for member in members]) | {"Name": name}
+    for name, listener in listeners.items():
+        for chain in list(listener["Chains"]):
+            if chain["Names"] and chain["Names"][0] in clusters and not clusters[chain["Names"][0]]["Endpoints"]:
+                listener["Chains"].remove(chain)
+                del clusters[chain["Names"][0]]
         if name.startswith("exposed_path_"):
-            for route in listeners[name]["Chains"][0]["Hosts"][0]["Routes"]:
+            for route in listener["Chains"][0]["Hosts"][0]["Routes"]:
                 route["Cluster"] = _at(clusters, route["Cluster"], "Endpoints")
     return {
         "Listeners": listeners,
@@ -71,6 +76,7 @@ def _cluster(cluster: Json, assignment: Json) -> Json:
         for each in group.get("lb_endpoints", ())
     ]
     return {
+        "Name": cluster["name"],
         "Endpoints": sorted(endpoints, key=json.dumps),
         "Balancer": cluster.get("lb_policy"),
         "Timeout": cluster.get("connect_timeout"),

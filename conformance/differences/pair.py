@@ -73,7 +73,7 @@ class Pair:
 
     @property
     def _writers(self) -> list[Side]:
-        return self.sides if self._leader is None else [self.sides[self._leader]]
+        return [side for at, side in enumerate(self.sides) if self._leader in (None, at)]
 
     # --- the agents -----------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from conformance.differences.agents import GRPC_PORT, LATER, SILENCE_S, TIMEOUT_S, configuration, prepare
+from conformance.differences.agents import GRPC_PORT, LATER, TIMEOUT_S, configuration, prepare
 from conformance.differences.caller import Caller
 from conformance.differences.messages import SNAPSHOT, Reply
 from conformance.differences.xds_stream import Stream
@@ -52,7 +52,7 @@ class SimulatedLine:
             with contextlib.closing(writer), contextlib.suppress(TimeoutError):
                 while not stream.is_complete:
                     writer.write(stream.outgoing())
-                    if not (data := await asyncio.wait_for(reader.read(65536), SILENCE_S)):
+                    if not (data := await asyncio.wait_for(reader.read(65536), stream.silence_s)):
                         raise ConnectionError("the agent closed an xDS connection")
                     stream.feed(data)
 

@@ -90,14 +90,15 @@ class Writer(StateWriter):
         return Request("PUT", f"/v1/agent/service/{self.one(f'deregister/{name}', maintenance)}")
 
     def instance(self) -> Request:
-        """An instance on another node, which becomes an endpoint."""
-        name, slot = self.one(*SERVICES), self.one(1, 2, 3)
-        service = {"ID": f"s{slot}", "Service": name, "Port": 80 + slot} | self.some(
+        """An instance on another node. It is never renamed, after which Consul's proxies would keep its endpoint."""
+        name, is_proxy = self.one(*SERVICES), self.one(False, True, True)
+        identity = f"{name}{int(is_proxy)}"
+        service = {"ID": identity, "Service": name, "Port": self.one(81, 82)} | self.some(
             0.4, Meta={"v": "1"}, Weights={"Passing": 5, "Warning": self.one(0, 2)}, Address="10.2.0.1"
         )
         proxy = {"Kind": "connect-proxy", "Service": f"{name}-proxy", "Proxy": {"DestinationServiceName": name}}
-        check = {"CheckID": f"c{slot}", "Name": "check", "ServiceID": f"s{slot}"}
-        body = {"Node": self.one(*NODES), "Address": "10.0.0.1", "Service": service | self.one({}, proxy, proxy)}
+        check = {"CheckID": identity, "Name": "check", "ServiceID": identity}
+        body = {"Node": self.one(*NODES), "Address": "10.0.0.1", "Service": service | (proxy if is_proxy else {})}
         body |= self.some(0.5, Check=check | {"Status": self.one("passing", "warning", "critical")})
         return Request("PUT", "/v1/catalog/register", body)
 

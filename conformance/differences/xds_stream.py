@@ -80,6 +80,11 @@ class Stream:
         has_all = all(kind in self.held and names <= self.held[kind].keys() for kind, names in self._wanted.items())
         return has_all or bool(self.error)
 
+    @property
+    def silence_s(self) -> float:
+        """After which nothing more is expected. Consul sends no endpoints for a target that it cannot reach."""
+        return 0.3 if xds.LISTENERS in self.held else 2.0
+
     def outgoing(self) -> bytes:
         """What is to be sent now."""
         return self._h2.data_to_send()
