@@ -101,7 +101,8 @@ def _chain(chain: Json, routes: dict[str, Json]) -> Json:
         each.get("typed_config") or {} for each in last.get("http_filters", ())
     ]
     rules = [each["rules"] for each in filters if "rules" in each]
-    sources = _at(chain, "filter_chain_match", "source_prefix_ranges") or ()
+    ranges = _at(chain, "filter_chain_match", "source_prefix_ranges") or ()
+    sources = [each for each in ranges if each["address_prefix"] != "::1"]  # Consul's depends on the machine's kernel
     return {
         "Names": sorted(_at(chain, "filter_chain_match", "server_names") or ()),
         "Sources": sorted(f"{each['address_prefix']}/{each.get('prefix_len')}" for each in sources),
