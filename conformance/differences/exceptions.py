@@ -61,12 +61,6 @@ EXCEPTIONS = [
         r"^status: 403 for 200 ",
         _registers_nothing,
     ),
-    Documented(
-        "protocol/mesh.md",
-        "the checks of a proxy are not counted for its service",
-        r"^answer: internal/ui/service-topology \.\w+streams\.Checks(Passing|Warning|Critical)$",
-        lambda difference, steps: difference.ours < difference.real and "connect-proxy" in str(steps),
-    ),
 ]
 
 

@@ -160,7 +160,7 @@ class Pair:
             self.close()
             yield [Difference("crash", "", repr(error), logs)]
 
-    def _settle(self) -> None:
+    def settle(self) -> None:
         """Wait until the follower has applied everything. The deletion tells it that the mark is committed."""
         if self._leader is None:
             return
@@ -175,7 +175,7 @@ class Pair:
         follower.caller.ids = leader.caller.ids
 
     def _look(self, reads: Sequence[Request], watch_s: float, known: list[Difference]) -> list[Difference]:
-        self._settle()
+        self.settle()
         if any(read.method == "ENVOY" for read in reads):
             time.sleep(COALESCE_S)
         found = []

@@ -2,11 +2,13 @@
 
     CONSUL_116=PATH python -m conformance.differences.record [NAME...]
 
-Without names, all are recorded. Two Consuls get each sequence, and it is refused if they disagree.
+Without names, all are recorded. Two Consuls get each sequence, and it is refused if they disagree. A mixed sequence is
+written to a leader of ours, and what is recorded of Consul is what it then shows as the follower.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
 import time
@@ -14,19 +16,41 @@ from contextlib import closing
 
 from conformance.differences import sequences
 from conformance.differences.agents import LATER, Program
+from conformance.differences.caller import Caller
 from conformance.differences.compare import unequal
+from conformance.differences.messages import SNAPSHOT, Reply, with_option
 from conformance.differences.pair import Pair, Setup
 from testbed.addresses import claimed_net
+from testbed.processes import OURS
+
+
+class _ClusterLine:
+    """Writes go to our leader, reads to Consul once it has applied them."""
+
+    def __init__(self, pair: Pair) -> None:
+        self._pair, (self._leader, self._follower) = pair, (side.server for side in pair.sides)
+        self.address, self.datagram = self._leader.address, self._follower.datagram
+        self.converse, self.wait_for = self._follower.converse, self._follower.wait_for
+
+    def http(self, method: str, path: str, data: bytes = b"", token: str = "") -> Reply:
+        if method == "GET" and path != SNAPSHOT:
+            return self._follower.http(method, with_option(path, "stale"), data, token)
+        reply = self._leader.http(method, path, data, token)
+        self._pair.settle()
+        return reply
 
 
 def record(pair: Pair, name: str) -> bool:
-    """Write the recording of one sequence; whether both Consuls agreed on it."""
+    """Write the recording of one sequence; False if Consul's answers vary."""
+    saved = sequences.load(name)
     pair.reset()
-    one, other = (sequences.load(name).answers(side.caller, time.sleep) for side in pair.sides)
-    if one != other:
-        print(f"FAIL {name}: Consul's answers vary: {next(unequal(one, other))}")
+    pair.settle()
+    callers = [Caller(_ClusterLine(pair))] if saved.mixed else [side.caller for side in pair.sides]
+    answers = [saved.answers(caller, time.sleep) for caller in callers]
+    if answers[0] != answers[-1]:
+        print(f"FAIL {name}: Consul's answers vary: {next(unequal(*answers))}")
         return False
-    (sequences.RECORDINGS / f"{name}.json").write_text(sequences.one_per_line(one) + "\n")
+    (sequences.RECORDINGS / f"{name}.json").write_text(sequences.one_per_line(answers[0]) + "\n")
     return True
 
 
@@ -37,10 +61,13 @@ def main(names: list[str]) -> int:
         return 2
     consul, results = Program((binary,), LATER), []
     sequences.RECORDINGS.mkdir(exist_ok=True)
-    for acl in (False, True):
-        with claimed_net("127.0.77") as net, closing(Pair(Setup(consul, consul, acl=acl), net)) as pair:
-            chosen = [name for name in names or sequences.names() if sequences.load(name).needs_acls == acl]
-            results += [record(pair, name) for name in chosen]
+    saved = {name: sequences.load(name) for name in names or sequences.names()}
+    for mixed, acl in itertools.product((False, True), repeat=2):
+        setup = Setup(Program(OURS, LATER), consul, "ours-leads", acl) if mixed else Setup(consul, consul, acl=acl)
+        with claimed_net("127.0.77") as net, closing(Pair(setup, net)) as pair:
+            results += [
+                record(pair, name) for name, each in saved.items() if (each.mixed, each.needs_acls) == (mixed, acl)
+            ]
     print(f"{results.count(True)} passed, {results.count(False)} failed")
     return int(not all(results))
 

@@ -22,10 +22,10 @@ from testbed.processes import DNS_PORT, HTTP_PORT
 class SimulatedLine:
     """Each call runs the world until its answer has come."""
 
-    address = "10.9.0.11"
+    address = "192.0.2.11"
 
     def __init__(self, world: World) -> None:
-        self._world, self._net = world, make_env(world, world.host("10.9.0.200")).net
+        self._world, self._net = world, make_env(world, world.host("192.0.2.200")).net
 
     def pause(self, seconds: float) -> None:
         """Let virtual time pass."""

@@ -239,7 +239,7 @@ class StateWriter:
             "service-intentions": {"Sources": [{"Name": each} | self.verdict() for each in names]},
             "mesh": self.some(0.5, TransparentProxy={"MeshDestinationsOnly": True}),
         }[kind]
-        head = {"Kind": kind} | self.some(0.2 if kind == "mesh" else 1, Name=name)
+        head = {"Kind": kind} | ({} if kind == "mesh" else {"Name": name})
         return Request("PUT", f"/v1/config{cas}", head | members | self.some(0.1, Meta={"a": "b"}))
 
     def verdict(self) -> Json:

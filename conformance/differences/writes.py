@@ -154,7 +154,7 @@ class Writer(StateWriter):
             ("jwt-provider", "j", {"JSONWebKeySet": {"Local": {"JWKS": "e30="}}} | self.some(0.5, Issuer="i")),
         ]  # fmt: skip
         kind, name, members = self.one(*entries)
-        return Request("PUT", "/v1/config", {"Kind": kind, "Name": name} | members)
+        return Request("PUT", "/v1/config", {"Kind": kind} | ({} if kind == "mesh" else {"Name": name}) | members)
 
 
 def _as_of_1_10(step: Request) -> Request:
