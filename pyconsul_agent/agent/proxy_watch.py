@@ -48,6 +48,8 @@ class ProxySources:
     leaves: Callable[[str, DCSpecificRequest, tuple[str, ...]], Awaitable[Cached[IssuedCert]]]
     exposed_checks: Callable[[str], Sequence[ExposePath]]
     datacenter: str
+    partition: str | None = None
+    """With one, chains come in the form of Consul 1.16, and clusters get its names."""
     node: str
     address: str
     domains: tuple[str, ...]
@@ -222,6 +224,7 @@ class ProxyWatch:
             name=upstream.destination_name,
             evaluate_in_datacenter=upstream.datacenter or self._sources.datacenter,
             evaluate_in_namespace="default",
+            evaluate_in_partition=self._sources.partition,
             override_mesh_gateway=upstream.mesh_gateway,
             override_protocol=settings.protocol(),
             override_connect_timeout=Duration(settings.ms_as_ns("connect_timeout_ms") or 0),

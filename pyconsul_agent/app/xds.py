@@ -41,6 +41,7 @@ def make_port(
             leaves=leaves,
             exposed_checks=registry.exposed.paths,
             datacenter=options.datacenter,
+            partition="default" if options.presented.later_entry_answers else None,
             node=options.node_name,
             address=options.resolved.advertise,
             domains=tuple(filter(None, (options.domain, options.alt_domain))),
