@@ -71,7 +71,7 @@ def _of_upstream(upstream: Upstream) -> str:
 
 def _of_gateway(service: NodeService) -> Iterable[str]:
     proxy, kind = service.proxy, service.kind
-    if kind == "mesh-gateway" and not service.port:
+    if kind in ("mesh-gateway", "terminating-gateway") and not service.port:
         yield f"Port must be non-zero for a {kind}"
     if service.connect.sidecar_service is not None:
         yield f"A {kind} cannot have a sidecar service"
