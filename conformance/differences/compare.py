@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from conformance.differences.families import SERVICES
@@ -36,6 +36,8 @@ class Difference:
     ours: Any
     real: Any
     read: Request | None = None
+    diagnosis: str = field(default="", compare=False)
+    """What our server says of itself when its rows differ from those of Consul in the same cluster."""
 
     @property
     def may_be_delay(self) -> bool:

@@ -8,33 +8,86 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from conformance.differences.compare import Difference
-from conformance.differences.messages import Request
+from conformance.differences.messages import SNAPSHOT, Request
+from pyconsul_agent.state.splits import OVERLOOKED_CAS
 
 EXCEPTIONS_MAX = 15
+Steps = Sequence[Request]
+EMPTY = ("<absent>", None, "", 0, {}, [])
 
 
 @dataclass(frozen=True)
 class Documented:
-    """Covers a difference of a matching `kind` if `holds` is true of it and of the steps up to its cause."""
+    """Covers a difference of a matching `kind`, if the step that caused it matches `cause` and `holds` is true."""
 
     page: str
     line: str
     kind: str
-    holds: Callable[[Difference, Sequence[Request]], object] = lambda difference, steps: True
+    cause: str = ""
+    holds: Callable[[Difference, Steps], object] = lambda found, steps: True
 
 
-def _respells_a_node(_: Difference, steps: Sequence[Request]) -> bool:
-    def spellings(some: Sequence[Request]) -> set[str]:
-        writes = [step for step in some if step.path in ("/v1/catalog/register", "/v1/txn")]
-        return set(re.findall(r'"Node": "([nN]1)"', json.dumps([step.body for step in writes])))
-
-    return bool(spellings(steps[-1:])) and len(spellings(steps)) == 2
+def _spellings(pattern: str, steps: Steps) -> set[str]:
+    return set(re.findall(pattern, " ".join(map(str, steps))))
 
 
-def _registers_nothing(_: Difference, steps: Sequence[Request]) -> bool:
-    return steps[-1].path == "/v1/catalog/register" and not any(map(steps[-1].body.get, ("Service", "Check", "Checks")))
+def _respells_a_node(found: Difference, steps: Steps) -> bool:
+    is_spelling = found.where.endswith("Index") or str(found.ours).lower() == str(found.real).lower()
+    return is_spelling and len(_spellings(r'"Node": "([nN]1)"', steps)) == 2
 
 
+def _has_two_spellings_of_its_instance(_: Difference, steps: Steps) -> bool:
+    numbers = _spellings(r'ID": "[sS](\d)"', steps[-1:]) or "123"
+    return any(len(_spellings(f'ID": "([sS]{number})"', steps)) == 2 for number in numbers)
+
+
+def _is_dropped_field(found: Difference, steps: Steps) -> bool:
+    if found.harm == "status":  # upstreams that are kept are also validated
+        return '"Upstreams"' in str(steps[-1])
+    return found.real in EMPTY or found.real == "0s"
+
+
+def _fails_at_a_cas(found: Difference, steps: Steps) -> bool:
+    if found.harm == "state":
+        return OVERLOOKED_CAS in found.diagnosis
+    errors = found.ours["Errors"] if found.harm == "status" else found.ours
+    failed = [steps[-1].body[error["OpIndex"]] for error in errors]
+    return bool(failed) and all((each.get("Node") or each.get("Check") or {}).get("Verb") == "cas" for each in failed)
+
+
+def _has_stored_what_was_written(found: Difference, steps: Steps) -> bool:
+    return found.ours in EMPTY or json.dumps(found.ours) in str(steps[-1])
+
+
+def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
+    if found.harm == "status":
+        return '"tcp"' in str(found.real) and '"protocol": "tcp"' not in str(steps[-1])
+    if found.read is None:  # the cas of an equal entry
+        return any(step.body == steps[-1].body for step in steps[:-1])
+    return found.read.path == "/v1/config/proxy-defaults"
+
+
+def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
+    if found.where == ".Service.Name":
+        return found.ours.lower() == found.real.lower()
+    if steps[-1].path == SNAPSHOT:
+        return True
+    rows = [*found.ours, *found.real] if found.where == "rows" else []
+    has_wildcard = any(re.search(r'-gateway".*"Name": "\*"', str(step)) for step in steps)
+    covered = {row["Service"]["Name"].lower() for row in rows if row.get("FromWildcard")}
+    return has_wildcard and all(row["Service"]["Name"].lower() in covered for row in rows)
+
+
+def _is_left_out_of_the_topology(found: Difference, steps: Steps) -> object:
+    if found.where == ".TransparentProxy":
+        return re.search(r'"transparent"|"Native"', " ".join(map(str, steps)))
+    assert found.read is not None
+    own = re.findall(r"topology/(\w+)", found.read.path)[0]
+    is_shaped = re.search(r'"transparent"|"Native"|"service-(resolver|splitter|router)"', " ".join(map(str, steps)))
+    return is_shaped or (not found.ours and all(row["Name"] == own or not row["InstanceCount"] for row in found.real))
+
+
+NODE_WRITE = r"/v1/(catalog/register|txn) "
 EXCEPTIONS = [
     Documented(
         "protocol/rpc.md",
@@ -44,27 +97,114 @@ EXCEPTIONS = [
     Documented(
         "protocol/raft.md",
         "| A node registered again in another letter case | its rows take the new spelling |",
-        r"^(state|answer): .*\.Node$",
-        lambda difference, steps: (
-            _respells_a_node(difference, steps) and str(difference.ours).lower() == str(difference.real).lower()
-        ),
+        r"^(state|answer): .*\.(Node|ModifyIndex)$",
+        NODE_WRITE + r'.*"Node": "[nN]1"',
+        _respells_a_node,
+    ),
+    Documented(
+        "protocol/acl.md",
+        "| Hidden keys, nodes and a node's hidden services | answered as absent ones",
+        r"^watch: @catalog/node index did not rise$|^index: @?catalog/node(-services)? lower$",
+        holds=lambda found, _: str(found.ours).split()[-1] == "1",
     ),
     Documented(
         "protocol/acl.md",
         "| `/v1/catalog/node/` | services are judged by name; 1.10 judges their ID |",
         r"^answer: @catalog/node \.Services\.\*$",
-        lambda difference, _: "<absent>" in (difference.ours, difference.real),
+        holds=lambda found, _: "<absent>" in (found.ours, found.real),
     ),
     Documented(
         "protocol/acl.md",
         "| A catalog registration without service and checks | needs `node:write`, even if it changes nothing |",
         r"^status: 403 for 200 ",
-        _registers_nothing,
+        r'/v1/catalog/register (?!.*"(Service|Checks?)": (\{"|\[\{))',
+    ),
+    Documented(
+        "compat.md",
+        "| Services and checks in a transaction | keep every field",
+        r"^(state|answer): .*\.(TaggedAddresses|SocketPath|Locality|Connect|Upstreams|Type|Definition|ExposedPort)\b"
+        r"|^status: 409 for 200 .* upstream ",
+        r'/v1/txn .*"(Service|Check)": \{"Verb": "(set|cas)"',
+        _is_dropped_field,
+    ),
+    Documented(
+        "compat.md",
+        "refused alike, but the error may name another of the faults, or use other words",
+        r"^text: ",
+        holds=lambda found, _: any(
+            re.search(words, found.ours, re.IGNORECASE) and re.search(words, found.real, re.IGNORECASE)
+            for words in ("no such (ACL )?policy", "lacks permission '(node|service):write'")
+        ),
+    ),
+    Documented(
+        "versions.md",
+        "| Changing `proxy-defaults` | validated by the protocol in `Config`; an equal entry is not written again |",
+        r"^status: 200 for 500 |^state: config \.(ModifyIndex|Hash)$|^answer: true for false$",
+        r'"Kind": "proxy-defaults"|PUT /v1/snapshot',
+        _is_from_proxy_defaults,
+    ),
+    Documented(
+        "versions.md",
+        "| A `cas` of a node or check that fails for another cause than its index | aborts the transaction |",
+        r"^status: 409 for 200 |^answer: \.Errors rows$|^state: ",
+        r'"(Node|Check)": \{"Verb": "cas"',
+        _fails_at_a_cas,
+    ),
+    Documented(
+        "versions.md",
+        "| Deleting an instance whose check has its ID in another letter case | deletes both | fails |",
+        r"^status: 200 for (500|409) .*Missing service registration|^(state|answer): .*(Services|rows)$",
+        r'/v1/catalog/deregister |"Verb": "delete',
+        _has_two_spellings_of_its_instance,
+    ),
+    Documented(
+        "versions.md",
+        "| A change of `SocketPath` or `Locality` alone | is stored | is passed over |",
+        r"^(state|answer): .*\.(SocketPath|Locality)\b",
+        NODE_WRITE,
+        _has_stored_what_was_written,
+    ),
+    Documented(
+        "versions.md",
+        "| A check's `ServiceName` and `ServiceTags` in a snapshot | are restored as they were",
+        r"^state: health/state \.Service(Name|Tags)\b",
+        r"PUT /v1/snapshot",
+    ),
+    Documented(
+        "protocol/mesh.md",
+        "`*` covers these services under every presented version, whatever the order of writes.",
+        r"^state: catalog/gateway-services "
+        r"(rows|\.(FromWildcard|CAFile|SNI|Hosts|Service\.Name|ServiceKind|\w+Index))$",
+        holds=_is_under_a_wildcard,
+    ),
+    Documented(
+        "protocol/mesh.md",
+        "| `Internal.ServiceTopology` | Only proxies whose own registration says so count as transparent",
+        r"^answer: internal/ui/service-topology \.((Up|Down)streams rows|TransparentProxy)$",
+        holds=_is_left_out_of_the_topology,
+    ),
+    Documented(
+        "envoy.md",
+        "A resolver's `RequestTimeout` also holds for a router's routes that have none",
+        r"^answer: ENVOY.*\.Routes\.Timeout$",
+        holds=lambda found, steps: found.real is None and '"service-router"' in " ".join(map(str, steps)),
     ),
 ]
 
 
-def explanation(difference: Difference, steps: Sequence[Request]) -> Documented | None:
-    """The exception that covers a difference, if any."""
-    matching = (each for each in EXCEPTIONS if re.search(each.kind, difference.kind))
-    return next((each for each in matching if each.holds(difference, steps)), None)
+def explanation(found: Difference, steps: Steps) -> Documented | None:
+    """The exception that covers a difference, if any. The last step has brought it about."""
+    matching = (
+        each for each in EXCEPTIONS if re.search(each.kind, found.kind) and re.search(each.cause, str(steps[-1]))
+    )
+    return next((each for each in matching if each.holds(found, steps)), None)
+
+
+def unexplained(found: Sequence[Difference], steps: Steps) -> list[Difference]:
+    """Of the differences after one step. A row that differs on purpose may have another ModifyIndex too."""
+    covered = {each.read for each in found if explanation(each, steps)}
+    return [
+        each
+        for each in found
+        if not explanation(each, steps) and not (each.read in covered and each.where.endswith("ModifyIndex"))
+    ]

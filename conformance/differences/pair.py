@@ -7,7 +7,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from conformance.differences.agents import Agent, Program, configuration, prepare
@@ -70,6 +70,7 @@ class Pair:
         self._agents: list[Agent] = []
         self._folder: Path | None = None
         self._marks = 0
+        self._before: dict[Request, Reply] = {}
 
     @property
     def _writers(self) -> list[Side]:
@@ -148,8 +149,11 @@ class Pair:
             seen: list[Difference] = []
             for at, step in enumerate(steps):
                 if at == begin:
+                    self._before.clear()
                     seen = self._look(reads, watch_s, [])
                 replies = [side.caller.write(step) for side in self._writers]
+                if step.path == SNAPSHOT:
+                    self._before.clear()
                 if at >= begin:
                     known, seen = seen, self._look(reads, watch_s, seen)
                     yield compare(replies[0], replies[-1], None) + [each for each in seen if each not in known]
@@ -186,13 +190,21 @@ class Pair:
             ours, real = (side.caller.read(read) for side in self.sides)
             found += (differences := compare(ours, real, read))
             if self._leader is not None:
-                if ours.index != real.index and not differences:
-                    where = "lower" if ours.index < real.index else "higher"
-                    found.append(Difference("index", where, ours.index, real.index, read))
+                found += [] if differences else self._indexes(read, ours, real)
             elif watch_s and "/query/" not in read.path:  # these have an index, but never wait
                 missed = list(self._missed(read, ours, real, watch_s))
                 found += [] if differences else missed
+        if self._leader is not None and any(each.harm == "state" for each in found):
+            diagnosis = self.sides[0].server.http("GET", "/v1/status/diagnosis").body.decode()
+            return [replace(each, diagnosis=diagnosis) for each in found]
         return found
+
+    def _indexes(self, read: Request, ours: Reply, real: Reply) -> list[Difference]:
+        """They count when a write has changed the answer. Consul's also rise without that, as at every restore."""
+        before, self._before[read] = self._before.get(read, real), real
+        if ours.index == real.index or before.body == real.body:
+            return []
+        return [Difference("index", "lower" if ours.index < real.index else "higher", ours.index, real.index, read)]
 
     def _at_last(self, read: Request, known: list[Difference], timeout_s: float) -> list[Difference]:
         """The differences of a read that remain when both agents have had time."""

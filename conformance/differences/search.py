@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from conformance.differences.compare import GRAVE, Difference
-from conformance.differences.exceptions import explanation
+from conformance.differences.exceptions import explanation, unexplained
 from conformance.differences.messages import Request
 from conformance.differences.pair import LEADERS, Pair
 from conformance.differences.sequences import Saved
@@ -67,20 +67,18 @@ class Search:
                 begin, so_far = at + 1, steps[: at + 1]
                 causes = [each for each in found if each.harm in ("crash", "status")]
                 causes = causes or [each for each in found if each.harm in GRAVE]
-                open_ones = [each for each in causes or found if not self._is_counted(each, so_far)]
+                open_ones = self._open(causes or found, so_far)
                 yield from (Finding(each, so_far) for each in (open_ones[:1] if causes else open_ones))
                 if causes:
                     steps, begin = steps[:at] + steps[at + 1 :], at
                     break
 
-    def _is_counted(self, difference: Difference, steps: list[Request]) -> bool:
-        if difference.harm == "shared":
-            self.counts["changes that the blocking queries or caches of both miss"] += 1
-        elif documented := explanation(difference, steps):
-            self.counts[f"documented in {documented.page}: {documented.line}"] += 1
-        else:
-            return False
-        return True
+    def _open(self, found: list[Difference], steps: list[Request]) -> list[Difference]:
+        """Those that are faults; the others are counted."""
+        self.counts.update({f"{each.page}: {each.line}" for one in found if (each := explanation(one, steps))})
+        if any(each.harm == "shared" for each in found):
+            self.counts["writes that a blocking query or cache of both misses"] += 1
+        return [each for each in unexplained(found, steps) if each.harm != "shared"]
 
     def _examined(self, noted: Finding) -> Finding | None:
         first, steps = noted.difference, noted.steps
@@ -100,4 +98,4 @@ class Search:
     def _shown(self, first: Difference, steps: list[Request], watch_s: float) -> Difference | None:
         begin = 0 if "Index" in first.where else len(steps) - 1  # an index is named by the step at which it is seen
         *_, last = self._pair.play(steps, [first.read] if first.read else [], watch_s * first.may_be_delay, begin)
-        return next((each for each in last if each.kind == first.kind and not explanation(each, steps)), None)
+        return next((each for each in unexplained(last, steps) if each.kind == first.kind), None)

@@ -72,7 +72,7 @@ class StateWriter:
                 TaggedAddresses=self.one({}, {"wan": "10.1.0.1"}),
                 **{meta: self.one({}, {"rack": "1"}, {"rack": "2"})},
             )
-            | self.some(0.03, Locality={"Region": "r"})
+            | self.some(0 if self.family == "restore" else 0.03, Locality={"Region": "r"})
         )
 
     def service(self) -> Json:

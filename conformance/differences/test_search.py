@@ -35,7 +35,7 @@ def test_an_exception_covers_neither_another_request_nor_another_difference():
     assert not explanation(refusal, [register(), register(Service={"Service": "web"})])
     assert explanation(Difference("index", "higher", 9, 8, read), [register()])
     assert not explanation(Difference("index", "lower", 8, 9, read), [register()])
-    assert not explanation(Difference("state", ".ModifyIndex", 9, 8, read), [register(), register(Node="N1")])
+    assert not explanation(Difference("state", ".Address", "a", "b", read), [register(), register(Node="N1")])
 
 
 def test_shrinking_leaves_the_steps_and_members_that_matter():

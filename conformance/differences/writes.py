@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +13,8 @@ from conformance.differences.state_writes import StateWriter
 
 LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
 """What `StateWriter` draws and 1.10.11 lacks."""
+NOT_RESTORED = re.compile("serfHealth|Locality")
+"""A leader that begins anew reaps nodes with the first, at some time; Consul's snapshots lack a node's second."""
 NEVER = "9000h"
 """An interval after which no check is due while a seed runs."""
 
@@ -30,8 +33,7 @@ class Writer(StateWriter):
             steps.append(Request("PUT", "/v1/config", defaults))
         while len(steps) < family.length:
             draw, earlier = self.random.random(), self.one(*steps[-12:])
-            # A leader that begins anew reaps nodes with a serfHealth; local services come back at a random time.
-            if draw < 0.02 and "serfHealth" not in str(steps) and not family.is_local:
+            if draw < 0.02 and not family.is_local and not NOT_RESTORED.search(str(steps)):
                 steps.append(Request("PUT", SNAPSHOT, JUST_BEFORE))
             elif draw < 0.2 and not earlier.makes:  # the same again, or with one member less
                 body = earlier.body if family.is_local else self.one(earlier.body, *smaller(earlier.body))
