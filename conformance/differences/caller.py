@@ -56,8 +56,9 @@ class Caller:
     With `exact`, for servers of one cluster, reads are stale ones, and indexes, times and hashes stay as they are.
     """
 
-    def __init__(self, line: Line, *, exact: bool = False) -> None:
-        self.line, self.exact = line, exact
+    def __init__(self, line: Line, *, exact: bool = False, server: str = "") -> None:
+        """`server` is the address of a client agent's server."""
+        self.line, self.exact, self._server = line, exact, server or line.address
         self.forget()
 
     def forget(self) -> None:
@@ -106,7 +107,7 @@ class Caller:
         if not self.exact:
             text = ROW_INDEX.sub(lambda m: f'"<step {self._written.setdefault(m[0], self._step)}>"', text)
             text = TIME_OR_HASH.sub('"<varies>"', text.replace(self.line.address, "<self>"))
-            text = EXPOSED_PORT.sub(r"\g<1>30000", text)
+            text = EXPOSED_PORT.sub(r"\g<1>30000", text.replace(self._server, "<server>"))
         try:
             return json.loads(text)
         except ValueError:

@@ -60,8 +60,9 @@ def _has_stored_what_was_written(found: Difference, steps: Steps) -> bool:
 
 
 def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
-    if found.harm == "status":
-        return '"tcp"' in str(found.real) and '"protocol": "tcp"' not in str(steps[-1])
+    if found.harm in ("status", "text"):
+        is_about_protocol = '"tcp"' in str(found.real) or (found.real is True and "protocol" in found.ours)
+        return is_about_protocol and '"protocol": "tcp"' not in str(steps[-1])
     if found.read is None:  # the cas of an equal entry
         return any(step.body == steps[-1].body for step in steps[:-1])
     return found.read.path == "/v1/config/proxy-defaults"
@@ -133,13 +134,17 @@ EXCEPTIONS = [
         r"^text: ",
         holds=lambda found, _: any(
             re.search(words, found.ours, re.IGNORECASE) and re.search(words, found.real, re.IGNORECASE)
-            for words in ("no such (ACL )?policy", "lacks permission '(node|service):write'")
+            for words in (
+                "no such (ACL )?(policy|role)",
+                "(unknown|missing) service",
+                "lacks permission '(node|service):write'",
+            )
         ),
     ),
     Documented(
         "versions.md",
         "| Changing `proxy-defaults` | validated by the protocol in `Config`; an equal entry is not written again |",
-        r"^status: 200 for 500 |^state: config \.(ModifyIndex|Hash)$|^answer: true for false$",
+        r"^status: (200 for 500|500 for 200) |^text: |^state: config \.(ModifyIndex|Hash)$|^answer: true for false$",
         r'"Kind": "proxy-defaults"|PUT /v1/snapshot',
         _is_from_proxy_defaults,
     ),

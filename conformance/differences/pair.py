@@ -47,7 +47,7 @@ class Side:
 
     def __init__(self, server: Agent, asked: Agent, *, exact: bool) -> None:
         self.server, self.asked = server, asked
-        self.caller = Caller(asked, exact=exact)
+        self.caller = Caller(asked, exact=exact, server=server.address)
         self.watchers = Watchers(asked, self.caller)
         self.empty = b""
         """The snapshot at which every sequence begins."""
@@ -150,7 +150,8 @@ class Pair:
             for at, step in enumerate(steps):
                 if at == begin:
                     self._before.clear()
-                    seen = self._look(reads, watch_s, [])
+                    before = self._look(reads, watch_s, [])
+                    seen = before if at else []  # what differs in the empty state is reported too
                 replies = [side.caller.write(step) for side in self._writers]
                 if step.path == SNAPSHOT:
                     self._before.clear()

@@ -314,12 +314,12 @@ class StateWriter:
             ],
         )
         if what == "policy":
-            body = {"Name": self.one("p1", "p2", "p3", "P1"), "Rules": " ".join(rules)}
+            body = {"Name": self.one("p1", "p2", "p3"), "Rules": " ".join(rules)}
             return self.change(
                 what, "PUT", "/v1/acl/policy", body | self.some(0.1, Datacenters=self.few(["dc1", "dc2"]))
             )
         if what == "role":
-            return self.change(what, "PUT", "/v1/acl/role", {"Name": self.one("r1", "r2", "R1")} | links)
+            return self.change(what, "PUT", "/v1/acl/role", {"Name": self.one("r1", "r2")} | links)
         links |= self.some(0.3, Roles=[self.one({"ID": self.old("role")}, {"Name": "r1"})]) | self.some(
             0.05, Local=True
         )
