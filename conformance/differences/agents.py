@@ -43,6 +43,7 @@ def configuration(version: str, *, acl: bool, server: bool = True, number: int =
         "disable_coordinates": True,
         "log_level": "warn",
         "connect": {"enabled": True, "ca_config": {"cluster_id": ROOT}},
+        "autopilot": {"server_stabilization_time": "1s"},
         "limits": {"http_max_conns_per_client": 2000},
         "performance": {"raft_multiplier": 1},
     } | ({"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}} if acl else {})

@@ -111,6 +111,9 @@ class Pair:
             for agent in (side.server, side.asked):
                 path = f"/v1/catalog/node/{agent.name}"
                 agent.wait_for(lambda a=agent, path=path: b"lan_ipv4" in a.http("GET", path).body, "its node")
+        if self._leader is not None:  # no snapshot is restored during a promotion
+            leader, path = sides[self._leader].server, "/v1/operator/raft/configuration"
+            leader.wait_for(lambda: leader.http("GET", path).body.count(b'"Voter":true') == 2, "two voters")
         for side in sides if self._leader is None else [sides[self._leader]]:
             prepare(side.caller, self.setup.real.version)
             side.empty = side.server.http("GET", SNAPSHOT).body
@@ -203,7 +206,7 @@ class Pair:
     def _indexes(self, read: Request, ours: Reply, real: Reply) -> list[Difference]:
         """They count when a write has changed the answer. Consul's also rise without that, as at every restore."""
         before, self._before[read] = self._before.get(read, real), real
-        if ours.index == real.index or before.body == real.body:
+        if ours.index == real.index or before.body == real.body or not before.index:
             return []
         return [Difference("index", "lower" if ours.index < real.index else "higher", ours.index, real.index, read)]
 

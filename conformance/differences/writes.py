@@ -89,7 +89,10 @@ class Writer(StateWriter):
     def local_end(self) -> Request:
         name = self.one("web", "db", "web-sidecar-proxy", *GATEWAYS)
         maintenance = f"maintenance/{name}?enable={self.one('true', 'false')}"
-        return Request("PUT", f"/v1/agent/service/{self.one(f'deregister/{name}', maintenance)}")
+        stays = self.family == "envoy" and name not in GATEWAYS  # Consul's proxies may keep a removed sidecar
+        return Request(
+            "PUT", f"/v1/agent/service/{maintenance if stays else self.one(f'deregister/{name}', maintenance)}"
+        )
 
     def instance(self) -> Request:
         """An instance on another node. It is never renamed, after which Consul's proxies would keep its endpoint."""
