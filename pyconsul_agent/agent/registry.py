@@ -256,8 +256,6 @@ class Registry:
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
         row = definitions.row(check, self.state.node.name, service_id=service_id, from_config=from_config)
-        if (before := self.state.check(row.check_id)) is not None:  # so that it does not flap
-            row = replace(row, status=before.status, output=before.output)
         self._note_check(row.check_id)
         self._put_check(row, check, token, from_config=from_config, persist=True)
 
