@@ -62,7 +62,7 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         and (family != "later" or config.getoption("beside") == LATER)
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
-    return sorted(cases, key=lambda case: (case[0], case[1] == "acl"))
+    return sorted(cases, key=lambda case: (case[0], case[1] == "acl", FAMILIES[case[1]].is_local))
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -84,7 +84,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 
 @pytest.fixture(scope="session")
-def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[[str, bool], Pair]]:
+def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
     """The agents for a layout, with or without ACLs. They run until others are asked for."""
     version = pytestconfig.getoption("beside")
     if not (binary := os.environ.get(BINARIES[version])):
@@ -94,9 +94,9 @@ def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[[str, bool], Pair]
     with claimed_net(own("127.0.77")) as net:
         pair = Pair(Setup(ours, real), net)
 
-        def pair_of(layout: str, acl: bool) -> Pair:
+        def pair_of(layout: str, acl: bool, grpc: bool = False) -> Pair:
             nonlocal pair
-            if pair.setup != (setup := Setup(ours, real, layout, acl)):
+            if pair.setup != (setup := Setup(ours, real, layout, acl, grpc)):
                 pair.close()
                 pair = Pair(setup, net)
             return pair

@@ -85,6 +85,8 @@ def _is_left_out_of_the_topology(found: Difference, steps: Steps) -> object:
     assert found.read is not None
     own = re.findall(r"topology/(\w+)", found.read.path)[0]
     is_shaped = re.search(r'"transparent"|"Native"|"service-(resolver|splitter|router)"', " ".join(map(str, steps)))
+    if not found.where.endswith(" rows"):  # as many services are listed, but other ones
+        return re.search(r'"service-(resolver|splitter|router)"', " ".join(map(str, steps)))
     return is_shaped or (not found.ours and all(row["Name"] == own or not row["InstanceCount"] for row in found.real))
 
 
@@ -185,7 +187,7 @@ EXCEPTIONS = [
     Documented(
         "protocol/mesh.md",
         "| `Internal.ServiceTopology` | Only proxies whose own registration says so count as transparent",
-        r"^answer: internal/ui/service-topology \.((Up|Down)streams rows|TransparentProxy)$",
+        r"^answer: internal/ui/service-topology \.((Up|Down)streams( rows|\..*)|TransparentProxy)$",
         holds=_is_left_out_of_the_topology,
     ),
     Documented(

@@ -6,7 +6,7 @@ import pytest
 
 from conformance.differences import sequences
 from conformance.differences.agents import LATER
-from conformance.differences.families import reads_of
+from conformance.differences.families import FAMILIES, reads_of
 from conformance.differences.pair import LEADERS
 from conformance.differences.search import Search
 from conformance.differences.writes import Writer
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig, record_property):
     """A failure lists its findings, each with the file of its sequence."""
     later = pytestconfig.getoption("beside") == LATER
-    search = Search(pair_of(layout, family == "acl"), pytestconfig.getoption("shrinks"))
+    search = Search(pair_of(layout, family == "acl", FAMILIES[family].is_local), pytestconfig.getoption("shrinks"))
     findings = search.run(Writer(seed, family).sequence(later=later), reads_of(family, later=later))
     for what, count in search.counts.items():
         record_property(what, count)

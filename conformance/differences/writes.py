@@ -79,11 +79,13 @@ class Writer(StateWriter):
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def local_check(self) -> Request:
-        check = self.probe("c1")
+        """An ID always has the same definition: Consul would keep the status of a changed check."""
+        service = self.one("web", "web", "db", "")
+        check = {key: each for key, each in self.probe(f"c{service}").items() if key not in ("Notes", "Timeout")}
         name = check.pop("CheckID")
         if self.random.random() < 0.3:
             return Request("PUT", f"/v1/agent/check/deregister/{name}")
-        body = {"Name": name} | check | self.some(0.8, ServiceID=self.one("web", "db"))
+        body = check | {"Name": name, "ServiceID": service, "Status": "passing"}
         return Request("PUT", "/v1/agent/check/register", body)
 
     def local_end(self) -> Request:
