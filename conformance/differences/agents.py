@@ -32,7 +32,9 @@ class Program:
 
 def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = True, number: int = 0) -> Json:
     """What all agents have, simulated ones too."""
-    ports = {"dns": DNS_PORT, "grpc": GRPC_PORT if grpc else -1, "serf_wan": -1} | ({"grpc_tls": -1} if version == LATER else {})
+    ports = {"dns": DNS_PORT, "grpc": GRPC_PORT if grpc else -1, "serf_wan": -1} | (
+        {"grpc_tls": -1} if version == LATER else {}
+    )
     ports |= {"expose_min_port": 30000, "expose_max_port": 39999}
     tokens = {"initial_management" if version == LATER else "master": ROOT, "agent": ROOT, "default": ROOT}
     return {

@@ -36,7 +36,10 @@ def _respells_a_node(found: Difference, steps: Steps) -> bool:
     return is_spelling and len(_spellings(r'"Node": "([nN]1)"', steps)) == 2
 
 
-def _has_two_spellings_of_its_instance(_: Difference, steps: Steps) -> bool:
+def _has_two_spellings(found: Difference, steps: Steps) -> bool:
+    if steps[-1].path.startswith("/v1/config"):
+        names = re.findall(r'"(\w+)"', found.ours) if found.harm == "status" else []
+        return any(len(_spellings(f'(?i)"({name})"', steps)) == 2 for name in names)
     numbers = _spellings(r'ID": "[sS](\d)"', steps[-1:]) or "123"
     return any(len(_spellings(f'ID": "([sS]{number})"', steps)) == 2 for number in numbers)
 
@@ -57,6 +60,11 @@ def _fails_at_a_cas(found: Difference, steps: Steps) -> bool:
 
 def _has_stored_what_was_written(found: Difference, steps: Steps) -> bool:
     return found.ours in EMPTY or json.dumps(found.ours) in str(steps[-1])
+
+
+def _are_central_upstreams(found: Difference, _: Steps) -> bool:
+    rows = [row for side in (found.ours, found.real) if isinstance(side, list) for row in side]
+    return bool(rows) and all(row.get("CentrallyConfigured") for row in rows)
 
 
 def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
@@ -111,10 +119,10 @@ EXCEPTIONS = [
         holds=lambda found, _: str(found.ours).split()[-1] == "1",
     ),
     Documented(
-        "protocol/acl.md",
-        "| `/v1/catalog/node/` | services are judged by name; 1.10 judges their ID |",
-        r"^answer: @catalog/node \.Services\.\*$",
-        holds=lambda found, _: "<absent>" in (found.ours, found.real),
+        "protocol/mesh.md",
+        "| Upstreams that central configuration adds to a transparent proxy | have the form of 1.10 |",
+        r"^answer: .*\.Proxy\.Upstreams( rows)?$",
+        holds=_are_central_upstreams,
     ),
     Documented(
         "protocol/acl.md",
@@ -132,14 +140,17 @@ EXCEPTIONS = [
     ),
     Documented(
         "compat.md",
-        "refused alike, but the error may name another of the faults, or use other words",
-        r"^text: ",
-        holds=lambda found, _: any(
-            re.search(words, found.ours, re.IGNORECASE) and re.search(words, found.real, re.IGNORECASE)
-            for words in (
-                "no such (ACL )?(policy|role)",
-                "(unknown|missing) service",
-                "lacks permission '(node|service):write'",
+        "refused too, but status and error may be those of another of the faults, or have other words",
+        r"^text: |^status: 403 for 500 .*Cannot delete non",
+        holds=lambda found, _: (
+            found.harm == "status"
+            or any(
+                re.search(words, found.ours, re.IGNORECASE) and re.search(words, found.real, re.IGNORECASE)
+                for words in (
+                    "no such (ACL )?(policy|role)",
+                    "(unknown|missing) service",
+                    "lacks permission '(node|service):write'",
+                )
             )
         ),
     ),
@@ -159,10 +170,11 @@ EXCEPTIONS = [
     ),
     Documented(
         "versions.md",
-        "| Deleting an instance whose check has its ID in another letter case | deletes both | fails |",
-        r"^status: 200 for (500|409) .*Missing service registration|^(state|answer): .*(Services|rows)$",
-        r'/v1/catalog/deregister |"Verb": "delete',
-        _has_two_spellings_of_its_instance,
+        "| One name in two letter cases: an instance's ID and its check's `ServiceID`, or a service in the entries",
+        r"^status: 200 for (500|409) .*Missing service registration|^(state|answer): .*(Services|rows)$"
+        r"|^status: 500 for 200 .*discovery chain",
+        r'/v1/catalog/deregister |"Verb": "delete|/v1/config',
+        _has_two_spellings,
     ),
     Documented(
         "versions.md",

@@ -136,7 +136,12 @@ class Pair:
 
     def _agent(self, program: Program, name: str, host: int, role: Json, number: int) -> Agent:
         assert self._folder is not None
-        config = configuration(program.version, acl=self.setup.acl, grpc=self.setup.grpc, server=name != "client", number=number) | role
+        config = (
+            configuration(
+                program.version, acl=self.setup.acl, grpc=self.setup.grpc, server=name != "client", number=number
+            )
+            | role
+        )
         self._agents.append(Agent(program, name, f"{self._net}.{host}", self._folder, config))
         return self._agents[-1]
 
