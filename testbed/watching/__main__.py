@@ -9,19 +9,10 @@ import multiprocessing
 import sys
 from collections import Counter
 
-from pyconsul_agent.sim.loop import SimError
 from testbed.watching import paths
-from testbed.watching.run import watch_seed
+from testbed.watching.run import outcome, watch_seed
 
 MANY_SEEDS = 50
-
-
-def one(seed: int) -> tuple[str, Counter[str]]:
-    """A seed's failure, and its changes by path."""
-    try:
-        return "", watch_seed(seed)
-    except (AssertionError, SimError) as error:
-        return f"seed {seed}: FAILED {type(error).__name__}: {error}", Counter()
 
 
 def main(first: int, last: int) -> int:
@@ -30,7 +21,7 @@ def main(first: int, last: int) -> int:
         return 0
     seeds, failed, changes = range(first, last + 1), 0, Counter[str]()
     with multiprocessing.get_context("spawn").Pool(maxtasksperchild=50) as pool:
-        for failure, counted in pool.imap_unordered(one, seeds):
+        for failure, counted in pool.imap_unordered(outcome, seeds):
             changes += counted
             if failure:
                 failed += 1

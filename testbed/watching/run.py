@@ -18,6 +18,7 @@ from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node, Unmet
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
+from pyconsul_agent.sim.loop import SimError
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.world import World
 from testbed.acl import MANAGEMENT
@@ -59,6 +60,14 @@ def watch_seed(seed: int, *, rounds: int = ROUNDS, say: Callable[[str], None] | 
         run = WatchRun(world, say)
         world.run(run.scenario(rounds))
         return run.changes
+
+
+def outcome(seed: int) -> tuple[str, Counter[str]]:
+    """A seed's failure, empty if there is none, and its changes by path."""
+    try:
+        return "", watch_seed(seed)
+    except (AssertionError, SimError) as error:
+        return f"seed {seed}: FAILED {type(error).__name__}: {error}", Counter()
 
 
 class WatchRun:
