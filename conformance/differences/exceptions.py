@@ -38,7 +38,7 @@ def _respells_a_node(found: Difference, steps: Steps) -> bool:
 
 def _has_two_spellings(found: Difference, steps: Steps) -> bool:
     if steps[-1].path.startswith("/v1/config"):
-        names = re.findall(r'"(\w+)"', found.ours) if found.harm == "status" else []
+        names = re.findall(r'"(\w+)"', f"{found.ours} {found.real}") if found.harm == "status" else []
         return any(len(_spellings(f'(?i)"({name})"', steps)) == 2 for name in names)
     numbers = _spellings(r'ID": "[sS](\d)"', steps[-1:]) or "123"
     return any(len(_spellings(f'ID": "([sS]{number})"', steps)) == 2 for number in numbers)
@@ -65,6 +65,13 @@ def _has_stored_what_was_written(found: Difference, steps: Steps) -> bool:
 def _are_central_upstreams(found: Difference, _: Steps) -> bool:
     rows = [row for side in (found.ours, found.real) if isinstance(side, list) for row in side]
     return bool(rows) and all(row.get("CentrallyConfigured") for row in rows)
+
+
+def _is_missed_by_source(found: Difference, steps: Steps) -> object:
+    assert found.read is not None
+    if "by=destination" in found.read.path or (found.where != ".Allowed" and found.real not in EMPTY):
+        return False
+    return _spellings(r'"Destination": \{"Addresses"|(?:Name": "|source=)Web\b', steps)
 
 
 def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
@@ -172,7 +179,7 @@ EXCEPTIONS = [
         "versions.md",
         "| One name in two letter cases: an instance's ID and its check's `ServiceID`, or a service in the entries",
         r"^status: 200 for (500|409) .*Missing service registration|^(state|answer): .*(Services|rows)$"
-        r"|^status: 500 for 200 .*discovery chain",
+        r"|^status: (500 for 200|200 for 500) .*discovery chain",
         r'/v1/catalog/deregister |"Verb": "delete|/v1/config',
         _has_two_spellings,
     ),
@@ -203,10 +210,10 @@ EXCEPTIONS = [
         holds=_is_left_out_of_the_topology,
     ),
     Documented(
-        "envoy.md",
-        "A resolver's `RequestTimeout` also holds for a router's routes that have none",
-        r"^answer: ENVOY.*\.Routes\.Timeout$",
-        holds=lambda found, steps: found.real is None and '"service-router"' in " ".join(map(str, steps)),
+        "protocol/mesh.md",
+        "| Intentions by source (`match`, `check`) | ignore the source's letter case, and hold for a service with a",
+        r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",
+        holds=_is_missed_by_source,
     ),
 ]
 

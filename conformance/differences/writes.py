@@ -78,6 +78,13 @@ class Writer(StateWriter):
             body |= {"Connect": {"SidecarService": sidecar}} | self.some(0.6, Check=self.probe(name))
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
+    def entry(self) -> Request:
+        """Proxies get no timeout from a resolver, which ours also apply to a router's routes (docs/envoy.md)."""
+        step = super().entry()
+        if self.family == "envoy" and step.body:
+            step.body.pop("RequestTimeout", None)
+        return step
+
     def local_check(self) -> Request:
         """An ID always has the same definition: Consul would keep the status of a changed check."""
         service = self.one("web", "web", "db", "")

@@ -200,7 +200,8 @@ class Walk:
             for line, body in [
                 ("PUT /v1/catalog/register", node | {"Service": {"Service": "web"}, "NodeMeta": {"rack": "a"}}),
                 ("PUT /v1/catalog/register", node | {"Check": check | {"Name": "up", "ServiceID": "web"}}),
-                ("PUT /v1/catalog/register", node | {"Service": {"Service": "gate", "Kind": "terminating-gateway", "Port": 1}}),
+                ("PUT /v1/catalog/register", node | {"Service": {
+                    "Service": "gate", "Kind": "terminating-gateway", "Port": 1}}),
                 ("PUT /v1/catalog/register", node | {"Node": "n1", "Address": "10.0.0.1", "Service": {
                     "Service": name, "Kind": "connect-proxy", "Port": 1, "Proxy": proxy}, "Check": {"Name": name}}),
                 ("PUT /v1/coordinate/update", {"Node": name, "Coord": COORDINATE}),
