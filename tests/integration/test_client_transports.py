@@ -163,6 +163,33 @@ async def test_watches_beyond_the_limit_poll_with_one_warning(connect, server, m
     await asyncio.gather(*waiting)
 
 
+async def test_a_full_agent_halves_the_watches_of_a_process(connect, server, monkeypatch, caplog):
+    monkeypatch.setattr(delivery, "POLL_S", 0.01)
+    monkeypatch.setattr(lanes, "WATCHES_MIN", 1)
+    client = connect()
+    waiting = [client.ask("GET", WATCH) for _ in range(4)]
+    await until(lambda: len(server.seen) == 4)
+    server.answers = [TOO_MANY]
+    await client.ask("PUT", "/write")
+    waiting.append(client.ask("GET", WATCH))
+    await until(lambda: len(server.seen) == 7)
+    server.released.set()
+    await asyncio.gather(*waiting)
+    assert server.seen[-1] == "/v1/kv/held?index=5&wait=1ms"
+    assert "for 60 minutes this process keeps 2 watches" in caplog.records[0].getMessage()
+
+
+def test_the_watches_are_halved_in_steps_down_to_a_minimum_and_come_back():
+    shared = lanes.Lanes(Limits())
+    shared.watches.turns += [asyncio.Event() for _ in range(40)]
+    limits = []
+    for now in (0, 69, 70, 140, 210):
+        shared.halve_watches(now)
+        limits.append(shared.watches_max(now))
+    assert limits == [20, 20, 10, 8, 8]
+    assert (shared.watches_max(3739), shared.watches_max(3740)) == (8, 64)
+
+
 async def test_a_429_of_a_limit_is_waited_out_until_the_timeout(connect, server):
     client = connect()
     server.answers = [TOO_MANY] * 3

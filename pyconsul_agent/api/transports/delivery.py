@@ -11,7 +11,7 @@ from http import HTTPStatus
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import RequestTimeout, no_answer
 from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, silence_s, wait_s
-from pyconsul_agent.api.transports.lanes import Lanes
+from pyconsul_agent.api.transports.lanes import HALVED_S, Lanes
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
 
@@ -72,15 +72,13 @@ class Delivery:
     def poll_if_crowded(self) -> float:
         """Turn a blocking query whose lane is full into a call that does not wait. Returns the pause before it."""
         lanes = self._lanes
-        if self.lane is not lanes.watches or len(self.lane.turns) < self.lane.size:
+        if self.lane is not lanes.watches or len(self.lane.turns) < (most := lanes.watches_max(self._began)):
             return 0
         if lanes.warned_at is None or self._began >= lanes.warned_at + WARNING_S:
-            from pyconsul_agent.api.caller import LOG  # commands do without `logging`
-
             lanes.warned_at = self._began
-            LOG.warning(
+            _warn(
                 "more than %d watches and locks wait at %s: the others ask every second; see Limits(watches=...)",
-                self.lane.size, self._url,
+                most, self._url,
             )  # fmt: skip
         pause_s = min(POLL_S, wait_s(self.target), POLL_S if self._end is None else (self._end - self._began) / 2)
         path, _, query = self.target.partition("?")
@@ -90,7 +88,11 @@ class Delivery:
 
     def pause_after(self, reply: Reply) -> float | None:
         """How long to wait before it is sent again. None if this answer is the result."""
-        return self._pause((self._end or self._began + LIMITED_S) - boot_clock.now()) if _is_limited(reply) else None
+        if not _is_limited(reply):
+            return None
+        if b"concurrent connections" in reply.body:
+            self._make_room()
+        return self._pause((self._end or self._began + LIMITED_S) - boot_clock.now())
 
     def pause_after_failure(self, cause: Exception) -> float:
         """How long to wait before the next attempt. Raises NoAnswer if there is none.
@@ -98,11 +100,20 @@ class Delivery:
         On its TLS port an agent that is full cannot say 429: it closes the connection within the handshake.
         """
         if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_ENDED):
+            self._make_room()
             now = boot_clock.now()
             self._handshakes_end = self._handshakes_end or min(now + CONNECT_S, self._end or math.inf)
             if (pause_s := self._pause(self._handshakes_end - now)) is not None:
                 return pause_s
         raise no_answer(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
+
+    def _make_room(self) -> None:
+        """Several processes, each within its limits, can fill an agent with their watches, which never end."""
+        if self._lanes.halve_watches(now := boot_clock.now()):
+            _warn(
+                "%s takes no more connections from this host: for %d minutes this process keeps %d watches there",
+                self._url, HALVED_S // 60, self._lanes.watches_max(now),
+            )  # fmt: skip
 
     def _pause(self, left_s: float) -> float | None:
         if left_s <= LAST_ATTEMPT_S:
@@ -110,6 +121,12 @@ class Delivery:
         pause_s = backoff_s(self._refusals, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
         self.was_sent, self._refusals = False, self._refusals + 1
         return min(pause_s, left_s - LAST_ATTEMPT_S)
+
+
+def _warn(text: str, *values: object) -> None:
+    from pyconsul_agent.api.caller import LOG  # commands do without `logging`
+
+    LOG.warning(text, *values)
 
 
 def _is_limited(reply: Reply) -> bool:

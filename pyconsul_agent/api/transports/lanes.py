@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Protocol
@@ -16,6 +17,12 @@ RESERVED_IDLE_S = 15.0
 """Longer than the usual time between renewals, which then need no new connection from an agent that is full."""
 IDLE_MAX = 4
 """Connections for calls that a quiet blocking client keeps. It has no timer that could close them later."""
+WATCHES_MIN = 8
+"""So many blocking queries a process keeps also at an agent that is full."""
+HALVING_S = 70.0
+"""Between two halvings of that limit. By then the blocking queries above the first have ended."""
+HALVED_S = 3600.0
+"""How long the lower limit holds."""
 _RELEASES = ("/v1/session/destroy/", "/v1/agent/service/deregister/")
 _CHECK_UPDATES = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass", "warn", "fail"))
 
@@ -74,6 +81,19 @@ class Lanes:
         self.renewals, self.releases, self.checks = (Lane(RESERVED, RESERVED_IDLE_S) for _ in range(3))
         self.warned_at: float | None = None
         """When it was last logged that `watches` is full."""
+        self._halved_at, self._halved_to = -math.inf, limits.watches
+
+    def watches_max(self, now: float) -> int:
+        """How many blocking queries may wait at the agent now."""
+        return self._halved_to if now < self._halved_at + HALVED_S else self.watches.size
+
+    def halve_watches(self, now: float) -> bool:
+        """Allow half of the present blocking queries, because the agent is full. False if that changes nothing."""
+        present = min(len(self.watches.turns), self.watches_max(now))
+        if present <= WATCHES_MIN or now < self._halved_at + HALVING_S:
+            return False
+        self._halved_at, self._halved_to = now, max(present // 2, WATCHES_MIN)
+        return True
 
     def of(self, method: str, target: str) -> Lane:
         """The lane of a request."""
