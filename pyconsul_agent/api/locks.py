@@ -16,9 +16,9 @@ from typing import Self
 from pyconsul_agent.api.caller import LOG, Background, BlockingCaller, Caller, finish
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import LockLost
-from pyconsul_agent.api.holds import Hold
+from pyconsul_agent.api.holds import GOODBYE_S, Hold
 from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
-from pyconsul_agent.api.shielding import shielded
+from pyconsul_agent.api.shielding import despite_interrupt, shielded
 from pyconsul_agent.env.timeouts import sleep
 
 JOIN_S = 1.0
@@ -242,11 +242,17 @@ class BlockingLock(_Lock):
                 return ""
             threads, lost = self._threads, self._hold.lost
             self._pid, self._threads, self._block = 0, [], None
-        try:
+        hold, session = self._hold, self._hold.session
+
+        def give_back(limit_s: float) -> None:
             for thread in threads:
                 thread.stop()
             self._report(lost, self._reported)
-            finish(self._hold.give_up())
+            hold.session = session  # a release that was cut short has forgotten it
+            finish(hold.give_up(limit_s))
+
+        try:
+            despite_interrupt(give_back, GOODBYE_S)
         finally:
             self._in_use.release()
             for thread in threads:

@@ -18,7 +18,7 @@ from pyconsul_agent.api.errors import APIError, NotFound, RequestFailed
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.interrupts import uninterrupted
 from pyconsul_agent.api.shared_status import SharedStatus
-from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
+from pyconsul_agent.api.shielding import IN_FLIGHT_S, despite_interrupt, perform_idempotent, shielded
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -182,10 +182,14 @@ class BlockingRegistration(_Registered):
     @uninterrupted
     def __exit__(self, *_: object) -> None:
         thread, pid, self._thread, self._pid = self._thread, self._pid, None, 0
-        if pid == os.getpid():
+
+        def give_back(limit_s: float) -> None:
             if thread is not None:
-                thread.stop(GOODBYE_S)  # a renewal on its way would register it again
-            finish(self._deregister(self._caller))
+                thread.stop(limit_s)  # a renewal on its way would register it again
+            finish(self._deregister(self._caller, limit_s))
+
+        if pid == os.getpid():
+            despite_interrupt(give_back, GOODBYE_S)
 
     def set_status(self, status: Status, output: str = "") -> None:
         """Say how the program does, until it or another of its workers says otherwise."""

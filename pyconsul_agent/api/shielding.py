@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -45,6 +45,18 @@ async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: flo
     if not task.cancelled() and task.exception() is not None:
         LOG.info("a request of a cancelled task has failed: %r", task.exception())
     raise cancellation
+
+
+def despite_interrupt(give_back: Callable[[float], object], limit_s: float) -> None:
+    """Call `give_back` with its time-out. If Ctrl-C or another signal's exception cuts it short, call it once more.
+
+    A blocking request cannot be shielded, so `give_back` must do no harm when it runs twice.
+    """
+    try:
+        give_back(limit_s)
+    except BaseException:
+        give_back(IN_FLIGHT_S)
+        raise
 
 
 def _outside_of_anyio_scopes() -> AbstractContextManager[object]:

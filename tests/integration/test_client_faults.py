@@ -268,9 +268,8 @@ def assert_applied_once(run):
 
 
 def is_left_to_the_ttl(run):
-    """Whether Consul could not take the release, or the release itself was interrupted."""
-    is_prevented = run.fault in ("no-leader", "leader-lost", PAUSED) or isinstance(run.error, Interrupt)
-    return run.was_hit_leaving and is_prevented
+    """Whether Consul could not take the release."""
+    return run.was_hit_leaving and run.fault in ("no-leader", "leader-lost", PAUSED)
 
 
 def assert_nothing_left(agent, runs):
