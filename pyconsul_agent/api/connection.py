@@ -106,12 +106,16 @@ def _scheme(url: str) -> str:
 
 
 def _without_credentials(url: str) -> tuple[str, str]:
-    """The URL as errors may show it, and the `user:password` that it had."""
+    """The URL as errors may show it, and the `user:password` that it had. Raises ConfigError, which shows no secret."""
     scheme, _, rest = url.partition("://")
-    if scheme == "unix" or "@" not in rest.partition("/")[0]:
+    if scheme == "unix":
         return url, ""
     authority, slash, path = rest.partition("/")
     credentials, _, host = authority.rpartition("@")
+    if "@" in path and ":" in authority and not host.rpartition(":")[2].isdecimal() and not host.endswith("]"):
+        raise ConfigError("no URL of an HTTP API: write a / in its password as %2F")
+    if "token=" in f"{host}/{path}".partition("?")[2]:
+        raise ConfigError("no URL of an HTTP API: give the token by itself or in CONSUL_HTTP_TOKEN, not as ?token=")
     return f"{scheme}://{host}{slash}{path}", unquote(credentials)
 
 

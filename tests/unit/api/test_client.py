@@ -173,6 +173,27 @@ def test_a_password_becomes_a_header_and_is_not_shown():
         assert (connection.url, connection.headers) == ("http://host", {"Authorization": "Basic YTpi"})
 
 
+@pytest.mark.parametrize(
+    ("url", "advice"),
+    [
+        ("http://a:secret/b@host:8500", "%2F"),
+        ("a:/secret@host", "%2F"),
+        ("http://a:b@c/secret@host", "%2F"),
+        ("http://host:8500?token=secret", "CONSUL_HTTP_TOKEN"),
+        ("host/consul?dc=a&token=secret", "CONSUL_HTTP_TOKEN"),
+    ],
+)
+def test_a_secret_in_the_wrong_place_of_a_url_is_refused_and_not_shown(url, advice):
+    with pytest.raises(ConfigError, match=advice) as raised:
+        from_environment({}, url)
+    assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("url", ["http://host/a@b", "http://host:8500/a@b", "http://[::1]/a@b"])
+def test_a_path_may_have_an_at_sign(url):
+    assert from_environment({}, url).url == url
+
+
 def test_a_web_page_is_never_the_text_of_an_error():
     assert "<" not in str(refusal("GET", "/v1/kv/a", 502, b"<html>Bad Gateway</html>"))
     assert isinstance(
