@@ -40,7 +40,7 @@ NS = 1_000_000_000
 OLDEST_NS = 1_767_225_600 * NS
 """2026-01-01: this program is younger."""
 ESSENTIAL_AFTER_S = 1.0
-ESSENTIAL = ("config.keys",)
+ESSENTIAL = ("config.keys", "telemetry.prometheus")
 ESSENTIAL_TO_SERVERS = ("fsm", "state", "structs", "wire.config_entry", "wire.go.hashstructure")
 """Modules and packages that a start can do without, but not a reload, a command of the log, or a snapshot."""
 
