@@ -180,7 +180,7 @@ async def test_a_full_agent_halves_the_watches_of_a_process(connect, server, mon
 
 
 def test_the_watches_are_halved_in_steps_down_to_a_minimum_and_come_back():
-    shared = lanes.Lanes(Limits())
+    shared = lanes.Lanes(Limits(watches=64))
     shared.watches.turns += [asyncio.Event() for _ in range(40)]
     limits = []
     for now in (0, 69, 70, 140, 210):

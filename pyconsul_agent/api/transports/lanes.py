@@ -35,7 +35,7 @@ class Limits:
     """
 
     calls: int = 16
-    watches: int = 64
+    watches: int = 32
 
     def __post_init__(self) -> None:
         for name, number in (("calls", self.calls), ("watches", self.watches)):
