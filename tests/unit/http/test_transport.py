@@ -142,6 +142,21 @@ def test_mixed_line_ends_and_bare_ones_behind_another_request_are_refused(data):
     assert b"400 Bad Request" in send(data).answer
 
 
+@pytest.mark.parametrize("begun", [b"GET /v1/echo?a=", b"GET /v1/echo HTTP/1.1\r\nHost: x\r\nX-A: "])
+def test_the_rest_of_a_pipelined_head_is_not_run_as_a_lax_request(begun):
+    async def scenario(bench):
+        async with connection(bench) as (reader, writer):
+            writer.write(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n" + begun)
+            await asyncio.sleep(1)
+            writer.write(b"PUT /v1/echo HTTP/1.1\nHost: x\nContent-Length: 3\n\nabc")
+            bench.answer = await reader.read()
+        return bench
+
+    bench = serve(scenario)
+    assert [each.method for each in bench.requests] == ["GET"]
+    assert b"400 Bad Request" in bench.answer
+
+
 @pytest.mark.parametrize(
     "data",
     [

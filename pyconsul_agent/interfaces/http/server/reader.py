@@ -125,7 +125,7 @@ class RequestReader:
         except httptools.HttpParserInvalidMethodError:
             return self._odd_method(data, at_start=begins and not self.complete)
         except httptools.HttpParserError as error:
-            return self._malformed(data, str(error), first)
+            return self._malformed(data, str(error), first and begins)
         return None
 
     def close(self) -> None:
@@ -156,6 +156,7 @@ class RequestReader:
             self.on_message_complete()
 
     def _malformed(self, data: bytes, error: str, first: bool) -> Response | None:
+        """`first` only if `data` begins a request: the rest of another one's head must not be run."""
         self._log.debug("Malformed request", from_=self._client, error=error[:200])
         if (whole := self._as_go_reads(data, first)) is not None:
             return self.feed(whole, first=first)
