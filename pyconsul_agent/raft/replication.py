@@ -362,6 +362,7 @@ def heard_from(s: State, request: RaftRequest, now: float) -> None:
 def _heartbeats_resume(peer: Peer, now: float) -> None:
     if peer.heartbeat_failures:
         peer.heartbeat_failures = 0
+        peer.commit_known = peer.commit_sent = 0  # it may have restarted, and no heartbeat tells the commit index
         peer.heartbeat_at = min(peer.heartbeat_at, now)
 
 

@@ -1,0 +1,25 @@
+"""A follower forgets the commit index at a restart, and heartbeats do not carry it."""
+
+import asyncio
+
+import pytest
+
+from testbed.raft_cluster import simulate, until
+
+
+@pytest.mark.parametrize("away_s", [0.3, 30])
+def test_a_restarted_follower_applies_its_log_while_nothing_is_written(away_s):
+    async def scenario(cluster):
+        leader = await cluster.boot()
+        await cluster.write(b"x")
+        await cluster.level()
+        await asyncio.sleep(1)
+        follower = next(each for each in cluster.alive() if each is not leader)
+        follower.kill()
+        await asyncio.sleep(away_s)
+        follower.process.start()
+        await until(lambda: follower in cluster.alive())
+        await cluster.level(within_s=2)
+        assert leader.node.is_leader
+
+    simulate(scenario, count=3)
