@@ -62,6 +62,8 @@ class Seen:
     is_refused: bool = False
     """The agent takes the token and the servers do not, as with its recovery token."""
     is_follower: bool = False
+    divergence: Sequence[str] = ()
+    """Why the servers hold different states, or may come to."""
 
 
 def faults_of(seen: Seen) -> list[str]:
@@ -162,6 +164,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         has_acls=debug.get("ACLsEnabled") is True,
         is_refused=nodes is not None and nodes.status == 403,
         is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
+        divergence=diagnosis.get("Divergence") or (),
     )
 
 
@@ -220,13 +223,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             context.say(f"{seen.name} is in a cluster of {alive}, its leader is {seen.leader}")
             if wrong := dns_fault(seen):
                 context.complain(wrong)
-            return 0
+            break
         if time.monotonic() >= deadline:
             break
         time.sleep(PAUSE_S)
     for fault in faults:
         context.complain(fault)
-    return 1
+    for finding in seen.divergence if seen else ():
+        context.complain(f"divergence: {finding}")
+    return 1 if faults else 0
 
 
 def _silent(error: APIError) -> str:

@@ -102,6 +102,19 @@ def test_an_agent_in_its_cluster():
     )  # fmt: skip
 
 
+@pytest.mark.parametrize(("leader", "code"), [("10.0.0.1:8300", 0), ("", 1)])
+def test_divergence_is_named_with_and_without_a_leader(leader, code):
+    answers = {
+        "/v1/agent/self": SELF,
+        "/v1/agent/members": [{"Name": "a", "Status": 1}],
+        "/v1/status/leader": leader,
+        "/v1/status/diagnosis": {"Divergence": ["one", "two"]},
+        "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}],
+    }
+    ended, _, err, _ = ask(["troubleshoot"], agent(answers))
+    assert (ended, err.splitlines()[-2:]) == (code, ["divergence: one", "divergence: two"])
+
+
 def test_a_restarted_follower_is_not_back_before_gossip_is():
     answers = {
         "/v1/agent/self": {**SELF, "Stats": {"agent": {}, "raft": {"state": "Follower"}}},
