@@ -298,6 +298,9 @@ def _entry(item: object, number: int) -> Entry:
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
         if "value" not in names and (unknown := names - EXPORTED):  # compat: Consul writes an empty value
             raise ValueError(f'no "value", but the unknown member "{min(unknown)}"')
+        for name, place in item.items() if isinstance(item, dict) else ():
+            if name.lower() in ("namespace", "partition") and place not in (None, "", "default"):
+                raise ValueError(f"the {name.lower()} {json.dumps(place)} is a feature of Consul Enterprise")
         if entry.flags < 0:
             raise ValueError(f"json: cannot unmarshal number {entry.flags} into Go struct field .flags of type uint64")
     except ValueError as error:

@@ -318,6 +318,8 @@ def test_an_import_writes_nothing_if_a_value_is_not_base64():
             '[{"key": "a", "vlaue": "eA=="}]',
             'Cannot unmarshal data: no "value", but the unknown member "vlaue" (entry 1)',
         ),
+        ('[{"key": "a"}, {"key": "a", "namespace": "team"}]', 'Cannot unmarshal data: the namespace "team" is a'),
+        ('[{"key": "a", "Partition": "eu"}]', 'Cannot unmarshal data: the partition "eu" is a feature of Consul'),
         ('[{"key": "a"}, {"value": "eA=="}]', "Error! An entry has no key"),
         (
             '[{"key": "b"}, {"key": "/a"}]',
