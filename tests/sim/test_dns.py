@@ -50,6 +50,17 @@ def test_names_with_names_below_them_exist_without_records():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+def test_a_resolver_that_asks_label_by_label_reaches_short_and_tagged_names():
+    async def scenario(run):
+        for node in ("server1", "client1"):
+            for name in ("_web._tcp", "_v1", "_web._v1", "_v1.dc1", "_web._tcp.dc1", "web.tagged", "web.tagged.dc1"):
+                reply = await ask(run, node, f"{name}.consul.")
+                assert (reply.rcode, reply.answers) == (0, []), name
+            assert (await ask(run, node, "_web._tcp.dc9.consul.")).rcode == 3
+
+    run_example(scenario, ports={"dns": DNS_PORT})
+
+
 def test_an_instance_that_dns_cannot_name_does_not_silence_its_service():
     async def scenario(run):
         long = "x" * 64

@@ -34,7 +34,8 @@ def test_names_that_mean_something_to_consul_keep_their_meaning(presented):
         "a.b.web.tagged.dc2": ServiceLookup("web", "a.b", "dc2", place="tagged"),
         "a.web.tagged.local.dc": ServiceLookup("web", "a", "local", place="tagged"),
         "local": Branch("dc1"),
-        **dict.fromkeys(("web.tagged", "web.local.dc2", "web.nearest.a.b", "local.a.b.dc"), Absent()),
+        "web.tagged": Branch("dc1"),
+        **dict.fromkeys(("web.local.dc2", "web.nearest.a.b", "local.a.b.dc"), Absent()),
     }
     config = DNSConfig(presented=presented)
     assert {name: plan(f"{name}.consul.", dns.SRV, config) for name in names} == names

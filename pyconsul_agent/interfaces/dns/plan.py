@@ -141,6 +141,8 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
     plan = _by_kind(body, type_, under(zone, config))
     if plan is _ABSENT:
         plan = _by_place(_labels(body), config)
+    if plan is _ABSENT and body.startswith("_") and isinstance(for_srv := _by_kind(body, SRV, config), ServiceLookup):
+        return Branch(for_srv.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
     if plan is _ABSENT or body.startswith("_tcp."):
         return _branch(_labels(body), config) or plan
     if isinstance(plan, Literal) and config.presented.dns_typed_addresses and type_ != ANY:
@@ -231,7 +233,9 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
     if len(labels) < 2 or labels[-1] not in PLACES:
         return _ABSENT
     lookup = replace(_service(labels[:-1], datacenter, ""), place=labels[-1])
-    return lookup if (lookup.tag if lookup.place == TAGGED else datacenter == config.datacenter) else _ABSENT
+    if lookup.place == TAGGED:
+        return lookup if lookup.tag else Branch(datacenter)
+    return lookup if datacenter == config.datacenter else _ABSENT
 
 
 def _branch(labels: list[str], config: DNSConfig) -> Branch | None:

@@ -25,7 +25,7 @@ ABSENT = plans.Absent()
         ("_web._tcp.service.consul.", A, Service("web", "", "dc1")),
         ("_web._blue.service.dc9.consul.", A, Service("web", "blue", "dc9")),
         ("_web._tcp.consul.", SRV, Service("web", "", "dc1")),
-        ("_web._tcp.consul.", A, ABSENT),
+        ("_web._tcp.consul.", A, plans.Branch("dc1")),
         ("web.connect.consul.", A, Service("web", "", "dc1", connect=True)),
         ("x.web.ingress.consul.", A, Service("web", "", "dc1", ingress=True)),
         ("a.b.node.consul.", A, NodeLookup("a.b", "dc1")),
