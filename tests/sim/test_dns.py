@@ -61,6 +61,19 @@ def test_a_resolver_that_asks_label_by_label_reaches_short_and_tagged_names():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+def test_a_reverse_name_passes_over_what_dns_cannot_name():
+    async def scenario(run):
+        for node, service in (("a" * 64, "s" * 64), ("b", "web")):
+            row = {"Node": node, "Address": "10.9.0.1", "Service": {"Service": service, "Address": "10.9.0.2"}}
+            assert (await run.ask("server1", "PUT", "/v1/catalog/register", json.dumps(row).encode())).status == 200
+        await run.equal("server1", "server2", "server3")
+        for last, name in ((1, "b.node.dc1.consul."), (2, "web.service.dc1.consul.")):
+            reply = await ask(run, "client1", f"{last}.0.9.10.in-addr.arpa.", "PTR")
+            assert [each.data[0] for each in reply.answers] == [name]
+
+    run_example(scenario, ports={"dns": DNS_PORT})
+
+
 def test_an_instance_that_dns_cannot_name_does_not_silence_its_service():
     async def scenario(run):
         long = "x" * 64

@@ -442,8 +442,10 @@ class Lookups:
         reply = await self._call(CATALOG_LIST_NODES, DCSpecificRequest(datacenter=config.datacenter))
         node: Node
         for node in reply.nodes or ():
-            if resolve.same_address(node.address, address):
-                return resolve.pointer(query.name or ".", node.node, "node", config.datacenter, config)
+            if resolve.same_address(node.address, address) and (
+                record := resolve.pointer(query.name or ".", node.node, "node", config.datacenter, config)
+            ):
+                return record
         return None
 
     async def _service_at(self, query: Query, address: str) -> Record | None:
@@ -451,8 +453,10 @@ class Lookups:
         request = ServiceSpecificRequest(datacenter=config.datacenter, service_address=address)
         reply = await self._call(CATALOG_SERVICE_NODES, request)
         for row in reply.service_nodes or ():
-            if resolve.same_address(row.service_address, address):
-                return resolve.pointer(query.name or ".", row.service_name, "service", config.datacenter, config)
+            if resolve.same_address(row.service_address, address) and (
+                record := resolve.pointer(query.name or ".", row.service_name, "service", config.datacenter, config)
+            ):
+                return record
         return None
 
     # --- host names -----------------------------------------------------------------------------------------------

@@ -406,9 +406,10 @@ def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, cha
     return built
 
 
-def pointer(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record:
-    """The PTR record of a reverse name."""
-    return Record(owner, PTR, config.node_ttl_s, (f"{name}.{kind}.{datacenter}.{config.domain}",))
+def pointer(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record | None:
+    """The PTR record of a reverse name; None if DNS cannot hold `name`."""
+    target = f"{name}.{kind}.{datacenter}.{config.domain}"
+    return Record(owner, PTR, config.node_ttl_s, (target,)) if is_name(target) else None
 
 
 def same_address(text: str, address: str) -> bool:
