@@ -25,7 +25,7 @@ from pyconsul_agent.state.coordinate import COORDINATES
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.diagnosis import Diagnosis
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.structs.methods import HISTORY_CHANGES, Method
+from pyconsul_agent.structs.methods import HISTORY_CHANGES, Method, Where
 from pyconsul_agent.structs.requests import SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 
@@ -42,7 +42,7 @@ class UnheldCalls:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """As `agent.delegate.Caller.call`."""
-        if self._dispatcher.would_hold(request):
+        if method.where is not Where.LOCAL and self._dispatcher.would_hold(request):
             raise NoLeader
         return await self._service.call(method, request)
 
