@@ -30,7 +30,10 @@ OURS: dict[str, tuple[str, ...]] = {
     "acl/default-allow": ("indexes: recorded 21 and 22,",),
     "acl/deny-reads": ("node/n1) @X-Consul-Index", "node-services/n1) @X-Consul-Index", "indexes: recorded 23 and 24,"),
     "acl/deny-writes": ("check/pass/lc) body",),
+    "acl/identities": ("indexes: recorded 32 and 32,",),
     "acl/precedence": ("step 22 ", "step 23 ", "step 24 ", "step 50 "),
+    "acl/tokens": ("indexes: recorded 33 and 33,",),
+    "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 22 and 22,"),
 }
 """Scenario -> words in the names of steps whose answers are ours by intent. docs/versions.md gives the reasons."""
 

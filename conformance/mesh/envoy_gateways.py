@@ -69,7 +69,7 @@ class Gateways:
         self.link("server.dc1.consul")
         changes = {"RequestHeaders": {"Set": {"x-edge": "yes"}, "Remove": ["x-secret"]}, "MaxConnections": 50}
         listeners = [
-            {"Port": HTTP, "Protocol": "http", "Services": [{"Name": "*"}]},
+            {"Port": HTTP, "Protocol": "http", "Services": [{"Name": "*"}, {"Name": "shop"}]},
             {"Port": TCP, "Protocol": "tcp", "Services": [{"Name": "vault"}]},
             {"Port": HTTP + 100, "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["*.example"], **changes}]},
             {"Port": SECURE, "Protocol": "http", "TLS": {"Enabled": True}, "Services": [{"Name": "shop"}]},

@@ -130,6 +130,8 @@ STRETCHED = {
     "agent/service-blocking": {"&wait=3s": "&wait=20s"},
 }
 """Timers that must not run out between two steps of a scenario, and what they are set to here."""
+WOKEN = {"kv/blocking-prefix": "step 15 (r) duration"}
+"""Watchers that a change wakes here, and that sleep at real servers (docs/protocol/rpc.md#indexes)."""
 HOP = "rpc error making call: "
 KINDS = ("service-defaults", "proxy-defaults", "service-resolver", "service-router", "service-splitter",
          "ingress-gateway", "terminating-gateway", "service-intentions", "mesh")  # fmt: skip
@@ -207,6 +209,7 @@ def compared(name: str, ours: Client, real: Client, turn: int = 1) -> tuple[int,
     beside = {"steps": [as_recorded(one and hops(one, 1)) for one in want]}
     count = sum(None not in pair for pair in zip(got, beside["steps"], strict=True))
     problems = Comparison(scenario, beside, 0, ordered=False).problems([one and hops(one, 1) for one in got])
+    problems = [text for text in problems if text.partition("\n")[0] != WOKEN.get(name)]
     if not problems or name == "tail":
         return count, problems
     transcript = parse_json((TRANSCRIPTS / f"{name}.json").read_text())
