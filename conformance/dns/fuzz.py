@@ -22,7 +22,7 @@ from pathlib import Path
 import dnslib
 
 from conformance.dns.cases import CASES, Catalog, config_of, load, register
-from conformance.dns.replies import differences, normalised, packet
+from conformance.dns.replies import differences, intended, normalised, packet
 from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.interfaces.dns import server as server_module
@@ -237,7 +237,7 @@ def filled() -> Catalog:
 
 async def replay(name: str) -> list[str]:
     """A recorded case's messages, unchanged, and where the reaction differs."""
-    case, catalog, lines = load(name), Catalog(), []
+    case, catalog, lines = intended(name, load(name)), Catalog(), []
     run_ = Run(1, catalog, config_of(case), ())
     await run_.server._listen_udp("", 0)
     for number, step in enumerate(case["steps"]):
