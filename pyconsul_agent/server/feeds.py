@@ -229,17 +229,21 @@ class Feed:
         if self.rights is not MANAGE:
             found = [instance for instance in found if self._shows(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
-        new = []
+        new, respelled = [], []
         for instance in found:
             assert instance.node is not None and instance.service is not None
             key = service_key(instance.node.node, instance.service.id)
             row = old.pop(key, None)
             if row is None or row.instance != instance:
+                if row is not None and _spelling(row.instance) != _spelling(instance):
+                    respelled.append(row.instance)
                 row = _Row(instance)
                 new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
         self.index, self._looked_at = self._index_of(index), self._store.changed_nodes.position
-        return chain(map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
+        # Consul's agents tell instances apart by letter case and ours do not, so a former spelling has to go first.
+        gone_first = map(encode_deregistered, respelled)
+        return chain(gone_first, map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
 
     def _index_of(self, of_instances: int) -> int:
         """The index that a query of the same instances has."""
@@ -259,6 +263,11 @@ class Feed:
             self._base = oldest.index
         for reader in self.readers:
             reader.changed.set()
+
+
+def _spelling(instance: CheckServiceNode) -> tuple[str, str]:
+    assert instance.node is not None and instance.service is not None
+    return instance.node.node, instance.service.id
 
 
 def _names(instances: list[CheckServiceNode]) -> set[str]:

@@ -241,6 +241,21 @@ async def test_instances_that_one_commit_touches_come_as_a_batch(world):
 
 
 @in_world
+async def test_instance_in_another_letter_case_is_first_deregistered_under_the_former(world):
+    world.write(register("web"))
+    async with world.subscribe() as stream:
+        await snapshot(stream)
+        for command, expected in (
+            (register("Web"), [(1, "n1", "web1"), (0, "n1", "Web1")]),
+            (register("Web", node="N1", port=81), [(1, "n1", "Web1"), (0, "N1", "Web1")]),
+        ):
+            world.write(command)
+            told = [each.service_health for each in (await anext(stream)).event_batch.events]
+            rows = [(each.op, each.check_service_node) for each in told]
+            assert [(op, row.node.node, row.service.id) for op, row in rows] == expected
+
+
+@in_world
 async def test_absent_service_is_an_empty_snapshot_with_an_index_and_then_appears(world):
     async with world.subscribe() as stream:
         assert await snapshot(stream) == ([], 1)
