@@ -11,6 +11,7 @@ CONNECT_PROXY = "connect-proxy"
 GATEWAYS = ("mesh-gateway", "terminating-gateway", "ingress-gateway")
 DESTINATION_TYPES = ("", "service", "prepared_query")
 LOOPBACK = "127.0.0.1"
+NATIVE_WITHOUT_PORT = "Port or SocketPath must be set for a Connect native service."
 
 
 def service_problems(service: NodeService) -> str:
@@ -23,6 +24,11 @@ def service_problems(service: NodeService) -> str:
     if service.connect.sidecar_service is not None:
         problems += _of_sidecar(service.connect.sidecar_service)
     return multi_error(problems)
+
+
+def native_problem(service: NodeService) -> str:
+    """Why later versions refuse a Connect native service, empty if they do not."""
+    return multi_error([NATIVE_WITHOUT_PORT] * (service.connect.native and not (service.port or service.socket_path)))
 
 
 def _of_proxy(service: NodeService) -> Iterable[str]:

@@ -48,6 +48,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import STATUSES, CheckDefinition, CheckType
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.proxy_rules import NATIVE_WITHOUT_PORT
 from pyconsul_agent.structs.requests import WAIT_DEFAULT
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, service_of
 from pyconsul_agent.structs.sidecars import NoSidecarPort
@@ -412,8 +413,7 @@ def _refuse_as_later(body: ServiceDefinition) -> None:
     """Raises HTTPError for a definition that only later versions refuse."""
     _refuse_negative_failures(checks_of(body))
     if body.connect is not None and body.connect.native and not (body.port or body.ports or body.socket_path):
-        problem = "Port or SocketPath must be set for a Connect native service."
-        raise HTTPError(400, f"Validation failed: {multi_error([problem])}")
+        raise HTTPError(400, f"Validation failed: {multi_error([NATIVE_WITHOUT_PORT])}")
 
 
 def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.methods import Empty
-from pyconsul_agent.structs.proxy_rules import service_problems
+from pyconsul_agent.structs.proxy_rules import native_problem, service_problems
 from pyconsul_agent.structs.requests import (
     DatacentersRequest,
     DCSpecificRequest,
@@ -91,6 +91,14 @@ def check_service_meta(store: Store, node: str, service: NodeService, prefix: st
                 continue
             problem = meta_problem({key: value})
             raise RPCError(f"{prefix}Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
+
+
+def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeService) -> None:
+    """Raises RPCError for a native service without a port, as later versions do. One that is stored so may stay."""
+    if gate.presented.later_errors and (problem := native_problem(service)):
+        stored = store.tables.services.get(service_key(node, service.id))
+        if stored is None or not native_problem(stored.service):
+            raise RPCError(problem)
 
 
 def _is_any_address(text: str) -> bool:
@@ -184,6 +192,8 @@ class Catalog(StoreFamily):
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
         """Write a node with what comes with it."""
         request = checked_registration(as_presented(request, self._gate))
+        if request.service is not None:
+            check_native_port(self._store, self._gate, request.node, request.service)
         if who is not UNRESTRICTED or self._gate.presented.later_errors:
             request = judge_registration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
         if self._gate.presented.later_errors:

@@ -15,6 +15,7 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import (
     blocking_checks,
     check_id_of,
+    check_native_port,
     check_node,
     check_service_meta,
     checked_service,
@@ -194,6 +195,7 @@ class Txn:
         elif op.service is not None and op.service.verb != "get":
             service = checked_service(op.service.service)
             if op.service.verb not in DELETES:
+                check_native_port(self._store, self._gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
             elif blocking := blocking_checks(self._store, self._gate, op.service.node, service.id):
                 what = f'deleting an instance whose check "{blocking[0].check_id}" spells its ID otherwise'
