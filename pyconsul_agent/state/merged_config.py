@@ -21,5 +21,5 @@ def merged(store: Store, watch: WatchSet, service: NodeService) -> NodeService:
     """The service as its proxy is to run; an ordinary one as it is. Raises RPCError as `resolve`."""
     if not service.kind:
         return service
-    central = resolve(store, watch, request_for(service))
+    central = resolve(store, watch, replace(request_for(service), upstreams=None))
     return replace(service, proxy=merged_proxy(service.proxy, central, inherit_gateway=True))

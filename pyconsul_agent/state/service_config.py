@@ -11,8 +11,9 @@ from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, ServiceName
+from pyconsul_agent.structs.central_config import ANY, TRANSPARENT, Peered, with_gateway_modes
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry, UpstreamConfig
-from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL, SERVICE_DEFAULTS, WILDCARD
+from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL, SERVICE_DEFAULTS
 from pyconsul_agent.structs.config_requests import (
     NamedUpstreamConfig,
     OpaqueUpstreamConfig,
@@ -21,11 +22,6 @@ from pyconsul_agent.structs.config_requests import (
     ServiceID,
 )
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
-
-TRANSPARENT = "transparent"
-Peered = tuple[str, str]
-"""Peer, empty for a local service, and name."""
-ANY: Peered = ("", WILDCARD)
 
 
 def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> ServiceConfigResponse:
@@ -77,17 +73,12 @@ def _asked(request: ServiceConfigRequest) -> list[Peered]:
 def _named(
     configs: dict[Peered, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
 ) -> tuple[NamedUpstreamConfig, ...] | None:
-    """The form of 1.16, in which upstreams inherit the central gateway mode, and the wildcard the proxy's too."""
-    central = reply.mesh_gateway if reply.mesh_gateway.mode else (reply.proxy_config or {}).get("mesh_gateway")
-    inherited = {"mesh_gateway": central} if central else {}
-    own = {"mesh_gateway": request.mesh_gateway} if request.mesh_gateway.mode else {}
-    rows = [
-        NamedUpstreamConfig(
-            upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=inherited | each
-        )
-        for (peer, name), each in (configs | {ANY: configs.get(ANY, {}) | own}).items()
-    ]
-    return tuple(row for row in rows if row.config) or None
+    """The form of 1.16."""
+    rows = (
+        NamedUpstreamConfig(upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=each)
+        for (peer, name), each in with_gateway_modes(configs, request.mesh_gateway, reply).items()
+    )
+    return tuple(rows) or None
 
 
 class _Reader:

@@ -21,41 +21,58 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 SERVICE = "service"
 TRANSPARENT = "transparent"
+Peered = tuple[str, str]
+"""Peer, empty for a local service, and name."""
+ANY: Peered = ("", "*")
+Configs = dict[Peered, dict[str, Any]]
 
 
 def request_for(service: NodeService) -> ServiceConfigRequest:
     """What to ask the servers. Those of 1.10 read one list of upstreams, those of 1.16 the other."""
     own = service.proxy
-    names = tuple(each.destination_name for each in own.upstreams or () if _is_service(each))
+    keys = [_key(each) for each in own.upstreams or () if _is_service(each)]
     return ServiceConfigRequest(
         name=own.destination_service_name or service.service,
         mesh_gateway=own.mesh_gateway,
         mode=own.mode,
-        upstreams=names,
-        upstream_service_names=tuple(PeeredServiceName(service_name=ServiceName(name=name)) for name in names),
+        upstreams=tuple(name for peer, name in keys if not peer),
+        upstream_service_names=tuple(
+            PeeredServiceName(service_name=ServiceName(name=name), peer=peer) for peer, name in keys
+        ),
     )
 
 
 def merged_proxy(
     own: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False
 ) -> ConnectProxyConfig:
-    """The proxy as it is to run. With `inherit_gateway`, upstreams without a gateway mode get the proxy's.
+    """The proxy as it is to run. With `inherit_gateway`, its upstreams have the form of 1.16.
 
-    compat: in an agent's registrations of 1.10 they do not.
+    There, those without a gateway mode get the proxy's. compat: in an agent's registrations of 1.10 they do not.
     """
     proxy = _proxy(own, central)
-    gateway_mode = proxy.mesh_gateway.mode if inherit_gateway else ""
-    return replace(proxy, upstreams=_upstreams(proxy, _by_name(central), gateway_mode))
+    configs = _by_name(central)
+    if inherit_gateway:
+        configs = with_gateway_modes(configs, own.mesh_gateway, central)
+    return replace(proxy, upstreams=_upstreams(proxy, configs, later=inherit_gateway))
 
 
-def _by_name(central: ServiceConfigResponse) -> Mapping[str, Mapping[str, Any] | None]:
-    """The configurations of local upstreams, from whichever form the server has answered in."""
-    named = (each for each in central.named_upstream_configs or () if not each.upstream.peer)
-    return (
-        central.upstream_configs
-        or {each.upstream.service_name.name: each.config for each in named}
-        or {each.upstream.id: each.config for each in central.upstream_id_configs or ()}
+def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: ServiceConfigResponse) -> Configs:
+    """The form of 1.16, in which upstreams inherit the central gateway mode, and the wildcard the proxy's too."""
+    gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
+    inherited = {"mesh_gateway": gateway} if gateway else {}
+    wildcard = configs.get(ANY, {}) | ({"mesh_gateway": own} if own.mode else {})
+    return {key: inherited | each for key, each in (configs | {ANY: wildcard}).items() if inherited or each}
+
+
+def _by_name(central: ServiceConfigResponse) -> Configs:
+    """The configurations of upstreams, from whichever form the server has answered in."""
+    named = central.named_upstream_configs or ()
+    found = (
+        {("", name): config for name, config in (central.upstream_configs or {}).items()}
+        or {(each.upstream.peer, each.upstream.service_name.name): each.config for each in named}
+        or {("", each.upstream.id): each.config for each in central.upstream_id_configs or ()}
     )
+    return {key: dict(config or {}) for key, config in found.items()}
 
 
 def _proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
@@ -82,31 +99,44 @@ def _access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogs
     return replace(central, **{each.name: item for each in fields(own) if (item := getattr(own, each.name))})
 
 
-def _upstreams(
-    proxy: ConnectProxyConfig, central: Mapping[str, Mapping[str, Any] | None], gateway_mode: str
-) -> tuple[Upstream, ...] | None:
+def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, later: bool) -> tuple[Upstream, ...] | None:
     """A transparent proxy also gets the upstreams that only central configuration names."""
     rows = list(proxy.upstreams or ())
-    if proxy.mode == TRANSPARENT:
-        others = sorted(central.keys() - {each.destination_name for each in rows if _is_service(each)})
-        rows += [
-            Upstream(destination_type=SERVICE, destination_name=name, centrally_configured=True) for name in others
-        ]
     for place, own in enumerate(rows):
-        if _is_service(own):
-            config = {key: _as_map(item) for key, item in (central.get(own.destination_name) or {}).items()}
-            gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or gateway_mode)
-            rows[place] = replace(
-                own,
-                config=_overlaid(config, own.config or {}) or None,
-                mesh_gateway=own.mesh_gateway if own.mesh_gateway.mode else gateway,
-            )
+        if _is_service(own) and not own.destination_peer:
+            rows[place] = _filled(own, central.get(_key(own), {}), proxy.mesh_gateway.mode if later else "")
+        elif _is_service(own) and later:  # an answer in the form of 1.10 has no peers, and a peer has its own protocol
+            config = central.get(_key(own), central.get(ANY, {}))
+            rows[place] = _filled(own, {key: item for key, item in config.items() if key != "protocol"})
+    if proxy.mode == TRANSPARENT:
+        others = sorted(central.keys() - {_key(each) for each in rows if _is_service(each)})
+        rows += [_added(key, central[key], later=later) for key in others if later or not key[0]]
     return tuple(rows) or None
 
 
+def _filled(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -> Upstream:
+    config = _as_map(central)
+    gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or gateway_mode)
+    return replace(
+        own,
+        config=_overlaid(config, own.config or {}) or None,
+        mesh_gateway=own.mesh_gateway if own.mesh_gateway.mode else gateway,
+    )
+
+
+def _added(key: Peered, central: Mapping[str, Any], *, later: bool) -> Upstream:
+    row = _filled(Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central)
+    if not later:
+        return replace(row, destination_type=SERVICE)
+    return replace(row, destination_namespace="default", destination_partition="default", config=_as_map(central))
+
+
+def _key(upstream: Upstream) -> Peered:
+    return upstream.destination_peer, upstream.destination_name
+
+
 def _is_service(upstream: Upstream) -> bool:
-    """Whether it is a local service: central configuration of that name does not apply to a peer's."""
-    return upstream.destination_type in ("", SERVICE) and not upstream.destination_peer
+    return upstream.destination_type in ("", SERVICE)
 
 
 def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
@@ -122,4 +152,6 @@ def _as_map(item: Any) -> Any:
     """A server has structs in its own answer where one that came over the network has maps."""
     if is_dataclass(item):
         item = {each.metadata["wire"]: getattr(item, each.name) for each in fields(item) if each.metadata["wire"]}
-    return {key: inner for key, inner in item.items() if inner is not None} if isinstance(item, Mapping) else item
+    return (
+        {key: _as_map(inner) for key, inner in item.items() if inner is not None} if isinstance(item, Mapping) else item
+    )

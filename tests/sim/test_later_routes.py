@@ -40,7 +40,8 @@ def test_usage_counts_this_datacenter_or_all():
             "far", "10.0.0.31", server=True, bootstrap=True, datacenter="dc2", retry_join_wan=["10.0.0.11"]
         )
         far.start()
-        for service in ({"Service": "web"}, {"ID": "2", "Service": "web", "Connect": {"Native": True}}, PROXY):
+        native = {"ID": "2", "Service": "web", "Port": 1, "Connect": {"Native": True}}
+        for service in ({"Service": "web"}, native, PROXY):
             await register(run, Service=service)
         await asyncio.sleep(15)
         gateways = {"api-gateway": 0, "ingress-gateway": 0, "mesh-gateway": 0, "terminating-gateway": 0}
@@ -136,7 +137,8 @@ def test_merge_central_config_fills_in_what_a_proxy_does_not_set_and_follows_cha
             "/v1/config",
             {"Kind": "service-defaults", "Name": "web", "Mode": "transparent", "UpstreamConfig": overrides},
         )
-        added = (await watch)[0]["Service"]["Proxy"]["Upstreams"][1]
+        _, wildcard, added = (await watch)[0]["Service"]["Proxy"]["Upstreams"]
+        assert (wildcard["DestinationName"], wildcard["MeshGateway"]) == ("*", {"Mode": "local"})
         assert (added["DestinationName"], added["Config"]["limits"]["MaxConnections"]) == ("far", 3)
 
     with_agents(scenario)
