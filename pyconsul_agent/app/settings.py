@@ -198,6 +198,8 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         advertise_wan=at.advertise_wan,
         rpc_port=options.ports.server,
         wan_port=max(options.ports.serf_wan, 0),
+        grpc_port=max(options.ports.grpc, 0) if options.presented.separate_grpc_tls else 0,
+        grpc_tls_port=max(options.ports.grpc_tls, 0) if options.presented.separate_grpc_tls else 0,
         bootstrap=options.bootstrap or options.dev_mode,
         expect=options.bootstrap_expect,
         raft_multiplier=options.performance.raft_multiplier,

@@ -16,6 +16,7 @@ from pyconsul_agent.structs.member import OURS, Member, MemberStatus
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
 OUR_DEFAULT_BUILD = "1.10.11:"
+GRPC_PORT_TAGS = ("grpc_port", "grpc_tls_port")
 UNIQUE_ID_BUILD = (0, 8, 5)
 """From this build on two members of one joining list may not share an id."""
 WAN_PORT = 8302
@@ -52,6 +53,8 @@ class ServerTags(AgentTags):
     use_tls: bool = False
     wan_join_port: int = 0
     presents_later: bool = False
+    grpc_port: int = 0
+    grpc_tls_port: int = 0
 
 
 def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
@@ -74,6 +77,8 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
         tags[OURS] = "1"
     if options.use_tls:
         tags["use_tls"] = "1"
+    ports = zip(GRPC_PORT_TAGS, (options.grpc_port, options.grpc_tls_port), strict=True)
+    tags |= {name: str(port) for name, port in ports if port > 0}
     if options.wan_join_port > 0 and not wan:
         tags["wan_join_port"] = str(options.wan_join_port)
     return tags
@@ -175,6 +180,11 @@ def parse_server(member: Member) -> ServerInfo | None:
         status=member.status,
         features=features,
     )
+
+
+def grpc_ports(member: Member) -> dict[str, str]:
+    """The gRPC ports that a server of a later version announces, by tag."""
+    return {name: str(port) for name in GRPC_PORT_TAGS if (port := _number(member.tags.get(name)) or 0) > 0}
 
 
 def client_datacenter(member: Member) -> str | None:

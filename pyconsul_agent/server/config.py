@@ -38,6 +38,9 @@ class ServerConfig(MemberConfig):
     advertise_wan: str
     rpc_port: int = 8300
     wan_port: int = 8302
+    grpc_port: int = 0
+    grpc_tls_port: int = 0
+    """Both are only announced by gossip; 0 is none."""
 
     bootstrap: bool = False
     expect: int = 0

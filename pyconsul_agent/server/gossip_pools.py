@@ -17,6 +17,7 @@ def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> 
         datacenter=config.datacenter, node_id=config.node_id, build=config.build, port=config.rpc_port,
         bootstrap=config.bootstrap, expect=config.expect, wan_join_port=config.wan_port, use_tls=config.has_ca,
         acls=ACLS_OFF if config.acl is None else ACLS_ON, presents_later=config.presented.is_later,
+        grpc_port=config.grpc_port, grpc_tls_port=config.grpc_tls_port,
     )  # fmt: skip
     lan = lan_pool(config, env, log, meter, server_tags(tags))
     if config.wan_port <= 0:

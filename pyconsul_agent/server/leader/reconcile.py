@@ -11,7 +11,7 @@ from typing import Protocol
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
-from pyconsul_agent.serf.consul import ServerInfo, parse_server
+from pyconsul_agent.serf.consul import ServerInfo, grpc_ports, parse_server
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_of
 from pyconsul_agent.server.leader.addresses import moved
 from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
@@ -318,7 +318,7 @@ def server_service(member: Member, server: ServerInfo) -> NodeService:
         "serf_protocol_min": str(member.protocol_min),
         "serf_protocol_max": str(member.protocol_max),
         "version": ".".join(str(part) for part in server.build),
-    }
+    } | grpc_ports(member)
     return NodeService(
         id="consul", service="consul", port=server.port, weights=Weights(passing=1, warning=1), meta=meta
     )
