@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.state import config_entry, health, intention
+from pyconsul_agent.state import config_entry, health, intention, virtual_ip
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.discovery_chain import Evaluation
 from pyconsul_agent.state.gateway import CONNECT_PROXY, CONSUL, GATEWAY_SERVICES, MESH_TOPOLOGY, gateway_prefix
@@ -36,9 +36,9 @@ class Mesh:
         self._watch = watch
         self._datacenter = datacenter
         self._default_allow = default_allow
-        for table in TABLES:
+        for table in (*TABLES, virtual_ip.TABLE):
             watch.table(table)
-        self.index = store.index(*TABLES, intention.MOVED)
+        self.index = store.index(*TABLES, virtual_ip.TABLE, intention.MOVED)
         self._intentions = {
             (row.source_name.lower(), row.destination_name.lower()): row
             for row in enforced(intention.list_all(store, watch)[1])
@@ -74,9 +74,11 @@ class Mesh:
         )
 
     def allowed_upstreams(self, name: str) -> dict[str, str]:
-        """The other registered services that intentions let a service call, each with the reason."""
-        called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")} - {CONSUL, name}
-        return {other: why for other in sorted(called) if (why := self._reason(name, other))}
+        """The services with an instance or a virtual IP that intentions let a service call, each with the reason."""
+        called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
+        addressed = (row.service for row in self._store.tables.virtual_ips.scan())
+        called |= {each.service_name.name for each in addressed if not each.peer}
+        return {other: why for other in sorted(called - {CONSUL, name}) if (why := self._reason(name, other))}
 
     def allowed_destinations(self, name: str) -> list[str]:
         """The services outside the catalog, given by `Destination` in their defaults, that a service may call."""

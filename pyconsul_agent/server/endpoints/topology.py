@@ -98,4 +98,4 @@ class Topology(StoreFamily):
                 # compat: 1.10 tells them apart by ID, which those of configuration entries do not have.
                 if sees_intention(who.authorizer, row):
                     found.setdefault(row.id, row)
-        return IndexedIntentions(index=index, intentions=tuple(found.values()) or None)
+        return IndexedIntentions(index=index, intentions=tuple(found.values()))

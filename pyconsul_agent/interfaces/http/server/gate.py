@@ -11,7 +11,7 @@ from pyconsul_agent.acl.large_requests import may_send_json
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import ResolvedToken, RightEnded, TokenResolver
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
+from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, secret_of
 from pyconsul_agent.interfaces.http.server.routes import Route
 
@@ -102,7 +102,10 @@ class Gate:
         from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
 
         asked = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
-        return (await self._servers.call(TOKEN_READ, asked)).token is not None
+        try:
+            return (await self._servers.call(TOKEN_READ, asked)).token is not None
+        except UnknownToken:  # as servers of later versions say it
+            return False
 
     async def admits(self, access: Access, request: Request) -> bool:
         """Whether the caller may; not with a token that nobody knows either."""

@@ -61,7 +61,10 @@ class Tokens(ACLFamily):
 
     @serves(methods.TOKEN_READ)
     async def read(self, request: ACLTokenGetRequest) -> ACLTokenResponse:
-        """One token, or none: by secret to whoever knows it, by accessor to those who may read ACLs."""
+        """One token: by secret to whoever knows it, by accessor to those who may read ACLs.
+
+        For an unknown one, 1.10 answers without a token and later versions with an error.
+        """
         if not self._place.has_tokens or self._awaits_copy(request):
             return await self._in_primary(methods.TOKEN_READ, request)
         by_secret = request.token_id_type == BY_SECRET
@@ -69,7 +72,9 @@ class Tokens(ACLFamily):
 
         def query(watch: WatchSet) -> ACLTokenResponse:
             index, token = find(self._store, watch, request.token_id)
-            if token is not None and self._is_over(token):
+            if token is None or self._is_over(token):
+                if self._place.presented.later_errors:
+                    raise TokenNotFound(f"token {'has expired' if token else 'does not exist'}: {TokenNotFound()}")
                 token = None
             reply = ACLTokenResponse(index=index, token=token, source_datacenter=self._place.datacenter)
             return self._expand(watch, reply) if request.expanded and not by_secret else reply

@@ -1,0 +1,62 @@
+"""What Consul's client agents and servers rely on in our servers' answers and rows, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.errors import UnknownToken
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.acl_methods import TOKEN_READ
+from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
+from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
+from pyconsul_agent.structs.requests import ServiceSpecificRequest
+from tests.sim.single import send, with_agents
+
+ACLS = {"enabled": True, "default_policy": "allow"}
+
+
+def call(run, method, request):
+    client = run.nodes["client1"]
+    return client.process.call(lambda: client.agent.delegate.call(method, request))
+
+
+def test_an_unknown_token_is_an_error_only_under_a_later_version():
+    asked = ACLTokenGetRequest(datacenter="dc1", token_id="none", token_id_type=BY_SECRET)
+
+    async def earlier(run):
+        assert (await call(run, TOKEN_READ, asked)).token is None
+
+    async def later(run):
+        with pytest.raises(UnknownToken, match="token does not exist: ACL not found"):
+            await call(run, TOKEN_READ, asked)
+
+    with_agents(earlier, acl=ACLS)
+    with_agents(later, "1.16.4", acl=ACLS)
+
+
+def test_a_gateway_without_intentions_has_an_empty_list():
+    async def scenario(run):
+        match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name="gate"),))
+        asked = IntentionQueryRequest(datacenter="dc1", match=match)
+        assert (await call(run, methods.INTERNAL_GATEWAY_INTENTIONS, asked)).intentions == ()
+
+    with_agents(scenario)
+
+
+def test_a_service_with_only_defaults_becomes_an_upstream_of_transparent_proxies():
+    async def scenario(run):
+        await asyncio.sleep(10)  # the leader turns virtual IPs on
+        assert await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "db"}) == (200, "true")
+        asked = ServiceSpecificRequest(datacenter="dc1", service_name="web")
+        assert [each.name for each in (await call(run, methods.INTERNAL_INTENTION_UPSTREAMS, asked)).services] == ["db"]
+
+    with_agents(scenario, "1.16.4")
+
+
+@pytest.mark.parametrize(("version", "port"), [("1.10.11", None), ("1.16.4", "8502")])
+def test_a_server_of_a_later_version_shows_its_grpc_port_in_the_catalog(version, port):
+    async def scenario(run):
+        [row] = await run.json("server1", "/v1/catalog/service/consul")
+        assert row["ServiceMeta"].get("grpc_port") == port
+
+    with_agents(scenario, version, ports={"grpc": 8502})
