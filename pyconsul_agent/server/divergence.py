@@ -47,6 +47,11 @@ def _splits(store: Store) -> Iterator[str]:
                 "which a server of Consul changes when it loads a snapshot: register the check again"
             )
             break
+    if node := next((node for node in store.tables.nodes.rows.values() if node.locality is not None), None):
+        yield (
+            f"node {node.node} has a Locality, which a server of Consul leaves out of its snapshots and so loses "
+            "when it loads one: save snapshots at a pyconsul server"
+        )
     if enabled_at(store.tables, GATEWAY_VIRTUAL_IPS):
         for link in store.tables.gateway_services.lookup("service", WILDCARD.encode()):
             if link.gateway_kind == TERMINATING_GATEWAY:

@@ -178,6 +178,14 @@ def test_a_check_with_the_former_tags_of_its_instance_stays_through_a_restore_an
     assert line.startswith("check c of node n has the former name or tags of its instance")
 
 
+def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
+    state = Follower()
+    state.apply(CommandType.REGISTER, {"Node": "n", "Address": "10.0.0.1", "Locality": {"Region": "r"}})
+    [line] = findings(state)
+    assert line.startswith("node n has a Locality, which a server of Consul leaves out of its snapshots")
+    assert findings(state, servers=()) == ()
+
+
 def test_the_wildcard_of_a_terminating_gateway_is_named_once_it_holds_virtual_ips():
     for features, count in (((), 0), (FEATURES, 1)):
         state = Follower(*features)
