@@ -54,7 +54,8 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
     configs = _upstreams(reader, service, asked, protocol, request.mesh_gateway)
     if is_later:
         return replace(reply, named_upstream_configs=_named(configs, request, reply))
-    local = {name: each for (peer, name), each in configs.items() if each and not peer}
+    always = ANY if request.upstream_service_names is not None else None  # our agents ask in both forms
+    local = {key[1]: each for key, each in configs.items() if not key[0] and (each or key == always)}
     if not local:
         return reply
     if request.upstream_ids:
@@ -156,7 +157,7 @@ def _upstreams(
     defaults = upstreams.defaults if upstreams is not None else None
     named = (upstreams.overrides if upstreams else None) or ()
     overrides = {(each.peer, each.name): each for each in named if each.name}
-    configs = {ANY: _settings(defaults)} if _settings(defaults) else {}
+    configs = {} if defaults is None else {ANY: _settings(defaults)}
     for peer, name in sorted({*asked, *overrides}):
         own = None if peer else reader.service(name)
         spoken = own.protocol if own is not None and own.protocol else protocol

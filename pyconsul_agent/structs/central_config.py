@@ -61,7 +61,8 @@ def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: Servic
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     inherited = {"mesh_gateway": gateway} if gateway else {}
     wildcard = configs.get(ANY, {}) | ({"mesh_gateway": own} if own.mode else {})
-    return {key: inherited | each for key, each in (configs | {ANY: wildcard}).items() if inherited or each}
+    merged = {key: inherited | each for key, each in (configs | {ANY: wildcard}).items()}
+    return {key: each for key, each in merged.items() if each or (key == ANY and ANY in configs)}
 
 
 def _by_name(central: ServiceConfigResponse) -> Configs:
@@ -110,7 +111,7 @@ def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, later: bool) -> t
             rows[place] = _filled(own, {key: item for key, item in config.items() if key != "protocol"})
     if proxy.mode == TRANSPARENT:
         others = sorted(central.keys() - {_key(each) for each in rows if _is_service(each)})
-        rows += [_added(key, central[key], later=later) for key in others if later or not key[0]]
+        rows += [_added(key, central[key], later=later) for key in others if later or (central[key] and not key[0])]
     return tuple(rows) or None
 
 
@@ -128,7 +129,8 @@ def _added(key: Peered, central: Mapping[str, Any], *, later: bool) -> Upstream:
     row = _filled(Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central)
     if not later:
         return replace(row, destination_type=SERVICE)
-    return replace(row, destination_namespace="default", destination_partition="default", config=_as_map(central))
+    config = _as_map(central) or None
+    return replace(row, destination_namespace="default", destination_partition="default", config=config)
 
 
 def _key(upstream: Upstream) -> Peered:
