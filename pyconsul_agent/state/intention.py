@@ -99,8 +99,10 @@ def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intentio
 def get_exact(
     store: Store, watch: WatchSet, source: str, destination: str, peer: str = ""
 ) -> tuple[int, Intention | None]:
-    """The intention between two names, wildcards being names like others."""
+    """The intention between two names, wildcards being names like others. Config entries spell sources exactly."""
     index, rows = _all(store, watch)
+    if in_config_entries(store.tables):
+        rows = [row for row in rows if row.source_name == source]
     for row in (row for row in rows if row.source_peer == peer):
         if row.source_name.lower() == source.lower() and row.destination_name.lower() == destination.lower():
             return index, row
