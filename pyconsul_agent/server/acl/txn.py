@@ -90,4 +90,7 @@ class TxnJudge:
             else:
                 judge_node(self._store, self._by, check.node, "")
         else:
-            judge_check(self._store, self._by, check, self._written.get(service_key(check.node, check.service_id)))
+            key = service_key(check.node, check.service_id)
+            if check.service_id and key not in self._written and self._store.tables.services.get(key) is None:
+                allow_stored(self._by, check.service_name, check.service_name)  # a lacking right is named first
+            judge_check(self._store, self._by, check, self._written.get(key))
