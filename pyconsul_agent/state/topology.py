@@ -61,7 +61,8 @@ class Mesh:
             elif name in targets[link.upstream]:
                 downstreams[link.downstream] = REGISTRATION
         upstreams.pop(name, None)
-        modes = {proxy.mode for proxy in self._proxies if proxy.destination_service_name == name}
+        _, endpoints = health.service_nodes(self._store, self._watch, name, connect=True)
+        modes = {row.service.proxy.mode for row in endpoints if row.service is not None}
         return ServiceTopology(
             upstreams=self._instances(filter(shows, upstreams)),
             downstreams=self._instances(filter(shows, downstreams)),
