@@ -69,9 +69,9 @@ class Caller:
         self._latest: dict[str, tuple[bytes, Any]] = {}
         self._step = 0
 
-    def write(self, request: Request) -> Reply:
-        """Do one step."""
-        self._step += 1
+    def write(self, request: Request, *, again: bool = False) -> Reply:
+        """Do one step, or with `again` repeat one that was refused."""
+        self._step += not again
         if request.path == SNAPSHOT:
             return self._snapshot(request)
         names = {**self.ids, "<self>": self.line.address}

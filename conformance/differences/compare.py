@@ -13,6 +13,8 @@ from conformance.differences.messages import Reply, Request
 
 GRAVE = ("crash", "status", "state")
 """After these harms the states differ, so the write is taken back."""
+NEIGHBORS = (".Upstreams", ".Downstreams")
+"""The lists of a service's topology."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,8 @@ def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, A
             yield from unequal(ours.get(key, "<absent>"), real.get(key, "<absent>"), f"{where}.{name}")
     elif not (isinstance(ours, list) and isinstance(real, list)):
         yield where, ours, real
+    elif where in NEIGHBORS:
+        yield from _unequal_neighbors(ours, real, where)
     elif len(ours) != len(real):
         yield f"{where} rows", [row for row in ours if row not in real], [row for row in real if row not in ours]
     elif all(row in real for row in ours) and all(row in ours for row in real):
@@ -68,9 +72,21 @@ def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, A
             yield from unequal(one, other, where)
 
 
+def _unequal_neighbors(ours: list[Any], real: list[Any], where: str) -> Iterator[tuple[str, Any, Any]]:
+    """Services are matched by name. One that differs is given whole, so that an exception can tell which it is."""
+    mine, theirs = ({row["Name"]: row for row in side} for side in (ours, real))
+    for name in sorted(mine | theirs):
+        if name not in mine or name not in theirs:
+            yield f"{where} rows", mine.get(name), theirs.get(name)
+        else:
+            places = dict.fromkeys(place for place, _, _ in unequal(mine[name], theirs[name], where))
+            yield from ((place, mine[name], theirs[name]) for place in places)
+
+
 def words(error: Any) -> str:
     """The beginning of an error, without the names in it."""
     text = error if isinstance(error, str) else json.dumps(error).partition('"What": "')[2].replace('\\"', '"')
+    text = text.replace("rpc error making call: ", "")
     return " ".join(re.findall(r"[A-Za-z]{3,}", re.sub(r"""\"[^"]*"|'[^']*'|<.*?>""", "", text))[:7])
 
 

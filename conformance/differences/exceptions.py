@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from urllib.parse import parse_qsl
 
 from conformance.differences.compare import Difference
 from conformance.differences.messages import SNAPSHOT, Request
@@ -62,16 +63,25 @@ def _has_stored_what_was_written(found: Difference, steps: Steps) -> bool:
     return found.ours in EMPTY or json.dumps(found.ours) in str(steps[-1])
 
 
-def _are_central_upstreams(found: Difference, _: Steps) -> bool:
-    rows = [row for side in (found.ours, found.real) if isinstance(side, list) for row in side]
-    return bool(rows) and all(row.get("CentrallyConfigured") for row in rows)
+def _bodies(steps: Steps, pattern: str) -> str:
+    """The steps that match, as one text."""
+    return " ".join(text for text in map(str, steps) if re.search(pattern, text))
 
 
-def _is_missed_by_source(found: Difference, steps: Steps) -> object:
+def _is_missed_by_source(found: Difference, steps: Steps) -> bool:
     assert found.read is not None
-    if "by=destination" in found.read.path or (found.where != ".Allowed" and found.real not in EMPTY):
+    asked = dict(parse_qsl(found.read.path.partition("?")[2]))
+    external = _bodies(steps, r'"Destination": \{"Addresses"').lower()
+    if found.where == ".Allowed":
+        intentions = _bodies(steps, "intentions")
+        sources = re.findall(rf'(?i)(?:SourceName": "|source=|\{{"Name": ")({asked["source"]})\b', intentions)
+        return f'"name": "{asked["destination"]}"' in external or bool(set(sources) - {asked["source"]})
+    if asked["by"] != "source" or found.real not in EMPTY or not found.ours:
         return False
-    return _spellings(r'"Destination": \{"Addresses"|(?:Name": "|source=)Web\b', steps)
+    return all(
+        row["SourceName"] not in (asked["name"], "*") or f'"name": "{row["DestinationName"].lower()}"' in external
+        for row in found.ours
+    )
 
 
 def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
@@ -84,25 +94,34 @@ def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
 
 
 def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
-    if found.where == ".Service.Name":
-        return found.ours.lower() == found.real.lower()
-    if steps[-1].path == SNAPSHOT:
+    assert found.read is not None
+    if found.where == ".Service.Name" and found.ours.lower() == found.real.lower():
         return True
+    if steps[-1].path == SNAPSHOT and found.where.endswith(("Index", ".ServiceKind")):
+        return True
+    gateway = found.read.path.rpartition("/")[2]
+    if not _bodies(steps, rf'-gateway", "Name": "{gateway}".*"Name": "\*"'):
+        return False
     rows = [*found.ours, *found.real] if found.where == "rows" else []
-    has_wildcard = any(re.search(r'-gateway".*"Name": "\*"', str(step)) for step in steps)
     covered = {row["Service"]["Name"].lower() for row in rows if row.get("FromWildcard")}
-    return has_wildcard and all(row["Service"]["Name"].lower() in covered for row in rows)
+    return all(row["Service"]["Name"].lower() in covered for row in rows)
 
 
-def _is_left_out_of_the_topology(found: Difference, steps: Steps) -> object:
-    if found.where == ".TransparentProxy":
-        return re.search(r'"transparent"|"Native"', " ".join(map(str, steps)))
+def _is_left_out_of_the_topology(found: Difference, steps: Steps) -> bool:
     assert found.read is not None
     own = re.findall(r"topology/(\w+)", found.read.path)[0]
-    is_shaped = re.search(r'"transparent"|"Native"|"service-(resolver|splitter|router)"', " ".join(map(str, steps)))
-    if not found.where.endswith(" rows"):  # as many services are listed, but other ones
-        return re.search(r'"service-(resolver|splitter|router)"', " ".join(map(str, steps)))
-    return is_shaped or (not found.ours and all(row["Name"] == own or not row["InstanceCount"] for row in found.real))
+    row, is_upstream = found.ours or found.real, found.where.startswith(".Upstreams")
+    caller, called = (own, row["Name"]) if is_upstream else (row["Name"], own)
+    is_routed = is_upstream and f'"{called}"' in _bodies(steps, '"service-(resolver|splitter|router)"')
+    if not found.where.endswith(" rows"):
+        return is_routed and found.ours["Source"] != found.real["Source"]
+    if is_routed:
+        return True
+    if found.ours and row["Source"] == "proxy-registration":
+        return _bodies(steps, f'"DestinationServiceName": "{caller}"').count(f'"DestinationName": "{called}"') > 1
+    if found.ours:
+        return not (is_upstream or row["InstanceCount"])
+    return caller == called or bool(_bodies(steps, f'"Service": "{caller}"(?:(?!"Service":).)*"Native"'))
 
 
 NODE_WRITE = r"/v1/(catalog/register|txn) "
@@ -124,12 +143,6 @@ EXCEPTIONS = [
         "| Hidden keys, nodes and a node's hidden services | answered as absent ones",
         r"^watch: @catalog/node index did not rise$|^index: @?catalog/node(-services)? lower$",
         holds=lambda found, _: str(found.ours).split()[-1] == "1",
-    ),
-    Documented(
-        "protocol/mesh.md",
-        "| Upstreams that central configuration adds to a transparent proxy | have the form of 1.10 |",
-        r"^answer: .*\.Proxy\.Upstreams( rows)?$",
-        holds=_are_central_upstreams,
     ),
     Documented(
         "protocol/acl.md",
@@ -197,6 +210,13 @@ EXCEPTIONS = [
         r"PUT /v1/snapshot",
     ),
     Documented(
+        "versions.md",
+        "| A node's `Locality` in a snapshot | is saved | is left out |",
+        r"^state: catalog/(nodes |node-services \.Node)\.Locality$",
+        r"PUT /v1/snapshot",
+        lambda found, _: found.real in EMPTY,
+    ),
+    Documented(
         "protocol/mesh.md",
         "`*` covers these services under every presented version, whatever the order of writes.",
         r"^state: catalog/gateway-services "
@@ -206,7 +226,7 @@ EXCEPTIONS = [
     Documented(
         "protocol/mesh.md",
         "| `Internal.ServiceTopology` | Only proxies whose own registration says so count as transparent",
-        r"^answer: internal/ui/service-topology \.((Up|Down)streams( rows|\..*)|TransparentProxy)$",
+        r"^answer: internal/ui/service-topology \.(Up|Down)streams( rows|\..*)$",
         holds=_is_left_out_of_the_topology,
     ),
     Documented(

@@ -28,6 +28,8 @@ LEADERS = {"ours-leads": 0, "consul-leads": 1}
 MEMORY = Path("/dev/shm")
 COALESCE_S = 0.25
 """Consul collects changes for 0.2 s before a proxy gets them."""
+REFUSALS_MAX = 100
+"""A small map of Go begins at a given entry at least one time in eight."""
 CATCH_UP_S = 0.3
 """How much longer than a blocking query local services and proxies may take to follow a write."""
 
@@ -162,7 +164,7 @@ class Pair:
                     self._before.clear()
                     before = self._look(reads, watch_s, [])
                     seen = before if at else []  # what differs in the empty state is reported too
-                replies = [side.caller.write(step) for side in self._writers]
+                replies = self._write(step)
                 if step.path == SNAPSHOT:
                     self._before.clear()
                 if at >= begin:
@@ -174,6 +176,15 @@ class Pair:
             ]
             self.close()
             yield [Difference("crash", "", repr(error), logs)]
+
+    def _write(self, step: Request) -> list[Reply]:
+        """Of several chains that an entry would break, Consul names any: it is asked until it names the same."""
+        replies = [side.caller.write(step) for side in self._writers]
+        for _ in range(REFUSALS_MAX if step.path.startswith("/v1/config") else 0):
+            if replies[0].body == replies[-1].body or any(each.status != 500 for each in replies):
+                break
+            replies[-1] = self.sides[-1].caller.write(step, again=True)
+        return replies
 
     def settle(self) -> None:
         """Wait until the follower has applied everything. The deletion tells it that the mark is committed."""

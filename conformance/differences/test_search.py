@@ -1,12 +1,14 @@
 """The parts of the search itself: exceptions, shrinking, files of sequences, verdicts of RBAC rules."""
 
+from dataclasses import replace
+
 import pytest
 
 from conformance.differences import envoy, sequences
-from conformance.differences.compare import Difference
+from conformance.differences.compare import Difference, compare
 from conformance.differences.exceptions import EXCEPTIONS, EXCEPTIONS_MAX, explanation
 from conformance.differences.families import FAMILIES, read_of
-from conformance.differences.messages import SECRETS, Request
+from conformance.differences.messages import SECRETS, Reply, Request
 from conformance.differences.shrink import shrink
 from conformance.differences.writes import Writer
 from testbed.processes import ROOT
@@ -36,6 +38,16 @@ def test_an_exception_covers_neither_another_request_nor_another_difference():
     assert explanation(Difference("index", "higher", 9, 8, read), [register()])
     assert not explanation(Difference("index", "lower", 8, 9, read), [register()])
     assert not explanation(Difference("state", ".Address", "a", "b", read), [register(), register(Node="N1")])
+
+
+def test_the_exception_for_the_topology_covers_only_the_services_that_its_line_names():
+    """A native caller lacks its upstreams; another caller may not."""
+    read = replace(read_of("/v1/internal/ui/service-topology/web?kind="), route="internal/ui/service-topology")
+    [found] = compare(Reply(200, {"Upstreams": []}), Reply(200, {"Upstreams": [{"Name": "db"}]}), read)
+    for name, is_covered in (("web", True), ("api", False)):
+        assert (
+            bool(explanation(found, [register(Service={"Service": name, "Connect": {"Native": True}})])) is is_covered
+        )
 
 
 def test_shrinking_leaves_the_steps_and_members_that_matter():

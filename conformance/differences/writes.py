@@ -13,8 +13,8 @@ from conformance.differences.state_writes import StateWriter
 
 LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
 """What `StateWriter` draws and 1.10.11 lacks."""
-NOT_RESTORED = re.compile("serfHealth|Locality")
-"""A leader that begins anew reaps nodes with the first, at some time; Consul's snapshots lack a node's second."""
+NOT_RESTORED = re.compile("serfHealth")
+"""A leader that begins anew reaps nodes with this check, at some time."""
 NEVER = "9000h"
 """An interval after which no check is due while a seed runs."""
 
