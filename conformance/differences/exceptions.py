@@ -97,8 +97,8 @@ def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
     assert found.read is not None
     if found.where == ".Service.Name" and found.ours.lower() == found.real.lower():
         return True
-    if steps[-1].path == SNAPSHOT and found.where.endswith(("Index", ".ServiceKind")):
-        return True
+    if found.where.endswith(("Index", ".ServiceKind")):
+        return steps[-1].path == SNAPSHOT or bool(_bodies(steps, r'-gateway".*"Name": "\*"'))
     gateway = found.read.path.rpartition("/")[2]
     if not _bodies(steps, rf'-gateway", "Name": "{gateway}".*"Name": "\*"'):
         return False

@@ -222,9 +222,12 @@ class Pair:
         return found
 
     def _indexes(self, read: Request, ours: Reply, real: Reply) -> list[Difference]:
-        """They count when a write has changed the answer. Consul's also rise without that, as at every restore."""
+        """They count when a write has changed the answer. Consul's also rise without that, as at every restore.
+
+        A token that was refused before has had no answer, although 1.16 gives a refusal the index 1.
+        """
         before, self._before[read] = self._before.get(read, real), real
-        if ours.index == real.index or before.body == real.body or not before.index:
+        if ours.index == real.index or before.body == real.body or not before.index or before.status == 403:
             return []
         return [Difference("index", "lower" if ours.index < real.index else "higher", ours.index, real.index, read)]
 
