@@ -168,8 +168,10 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
         gateway.link_gateway(txn, entry.name, TERMINATING_GATEWAY, gateway.terminating_links(entry))
     txn.put(txn.tables.config_entries, row_key, as_stored(entry))
     txn.raise_index(CONFIG_ENTRIES)
-    if has_destination(entry) or has_destination(existing):
+    if has_destination(entry):
         gateway.destination_changed(txn, name_of(entry))
+    elif has_destination(existing):  # compat: a link that the gateway names keeps its `ServiceKind`
+        gateway.cover(txn, name_of(entry))
 
 
 def has_destination(entry: ConfigEntry | None) -> bool:
