@@ -11,8 +11,9 @@ from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, ServiceName
+from pyconsul_agent.structs.central_config import ANY, TRANSPARENT, Peered, with_gateway_modes
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry, UpstreamConfig
-from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL, SERVICE_DEFAULTS, WILDCARD
+from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL, SERVICE_DEFAULTS
 from pyconsul_agent.structs.config_requests import (
     NamedUpstreamConfig,
     OpaqueUpstreamConfig,
@@ -21,11 +22,6 @@ from pyconsul_agent.structs.config_requests import (
     ServiceID,
 )
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
-
-TRANSPARENT = "transparent"
-Peered = tuple[str, str]
-"""Peer, empty for a local service, and name."""
-ANY: Peered = ("", WILDCARD)
 
 
 def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> ServiceConfigResponse:
@@ -58,7 +54,8 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
     configs = _upstreams(reader, service, asked, protocol, request.mesh_gateway)
     if is_later:
         return replace(reply, named_upstream_configs=_named(configs, request, reply))
-    local = {name: each for (peer, name), each in configs.items() if each and not peer}
+    always = ANY if request.upstream_service_names is not None else None  # our agents ask in both forms
+    local = {key[1]: each for key, each in configs.items() if not key[0] and (each or key == always)}
     if not local:
         return reply
     if request.upstream_ids:
@@ -77,17 +74,12 @@ def _asked(request: ServiceConfigRequest) -> list[Peered]:
 def _named(
     configs: dict[Peered, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
 ) -> tuple[NamedUpstreamConfig, ...] | None:
-    """The form of 1.16, in which upstreams inherit the central gateway mode, and the wildcard the proxy's too."""
-    central = reply.mesh_gateway if reply.mesh_gateway.mode else (reply.proxy_config or {}).get("mesh_gateway")
-    inherited = {"mesh_gateway": central} if central else {}
-    own = {"mesh_gateway": request.mesh_gateway} if request.mesh_gateway.mode else {}
-    rows = [
-        NamedUpstreamConfig(
-            upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=inherited | each
-        )
-        for (peer, name), each in (configs | {ANY: configs.get(ANY, {}) | own}).items()
-    ]
-    return tuple(row for row in rows if row.config) or None
+    """The form of 1.16."""
+    rows = (
+        NamedUpstreamConfig(upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=each)
+        for (peer, name), each in with_gateway_modes(configs, request.mesh_gateway, reply).items()
+    )
+    return tuple(rows) or None
 
 
 class _Reader:
@@ -165,7 +157,7 @@ def _upstreams(
     defaults = upstreams.defaults if upstreams is not None else None
     named = (upstreams.overrides if upstreams else None) or ()
     overrides = {(each.peer, each.name): each for each in named if each.name}
-    configs = {ANY: _settings(defaults)} if _settings(defaults) else {}
+    configs = {} if defaults is None else {ANY: _settings(defaults)}
     for peer, name in sorted({*asked, *overrides}):
         own = None if peer else reader.service(name)
         spoken = own.protocol if own is not None and own.protocol else protocol
