@@ -41,7 +41,6 @@ from pyconsul_agent.app.settings import (
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.docker_engine import DockerEngine
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tls import AgentTLS, Issued
@@ -260,6 +259,7 @@ def make_containers(
     if not options.register_containers:
         return None
     from pyconsul_agent.agent.containers.registration import Containers, Judge
+    from pyconsul_agent.env.docker_engine import DockerEngine
     from pyconsul_agent.interfaces.http.agent_rights import require_registration
 
     async def judge_of(secret: str) -> Judge:
