@@ -16,7 +16,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, RPCError
-from pyconsul_agent.runtime.rpc.decoded_replies import DecodedReplies, EqualReplies
+from pyconsul_agent.runtime.rpc.decoded_replies import EQUAL_BYTES_MIN, DecodedReplies, EqualReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
@@ -108,9 +108,13 @@ class RPCPool:
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
         data = await self.call_raw(server, method.name, body, timeout_s, shared=method.is_shared)
         try:
-            if blocks or len(data) > LARGE_BYTES or self.equal_replies.has(method, data):
+            if (
+                (blocks and len(data) >= EQUAL_BYTES_MIN)
+                or len(data) > LARGE_BYTES
+                or self.equal_replies.has(method, data)
+            ):
                 return await self.equal_replies.decode(method, request, data)
-            if method.is_shared:
+            if method.is_shared and not blocks:
                 return self._replies.decode(method, body, data)
             return msgpack.decode(method.reply, data)
         except DecodeError as error:
