@@ -182,7 +182,11 @@ def send(address: tuple[str, int], exchange: Exchange) -> Answer:
                 connection.putheader("Transfer-Encoding", "chunked")
             elif "Content-Length" not in headers:
                 connection.putheader("Content-Length", str(len(body or b"")))
+        # Head and body leave together: Go closes at a head that it refuses, and a later body resets the connection.
+        connection.connect()
+        connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
         connection.endheaders(body or None, encode_chunked=exchange.chunked and bool(body))
+        connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
         response = connection.getresponse()
         data = _read_for(connection, response, exchange.stream_s) if exchange.stream_s else response.read()
         return answer_of(response, data)
