@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from testbed.processes import HTTP_PORT, ROOT, AgentProcess, words_of
-from testbed.waiting import until
+from tests.support.processes import HTTP_PORT, ROOT, AgentProcess, words_of
+from tests.support.waiting import until
 
 LINES_SHOWN = 25
 WAIT_S = 90.0

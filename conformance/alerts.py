@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from conformance.agents import Agent, Checks, cluster, leader_known
-from testbed.addresses import claimed_net
-from testbed.processes import OURS, ROOT
-from testbed.programs import Missing, program, report_missing
-from testbed.waiting import wait_for
+from tests.support.addresses import claimed_net
+from tests.support.processes import OURS, ROOT
+from tests.support.programs import Missing, program, report_missing
+from tests.support.waiting import wait_for
 
 EXAMPLE = ROOT / "examples" / "monitoring"
 TELEMETRY = '-hcl=telemetry { prometheus_retention_time = "60s", disable_hostname = true }'

@@ -14,7 +14,7 @@ import threading
 
 from conformance.agents import Checks, cluster, leader_known
 from conformance.scenarios import run_scenarios
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 OK = b"HTTP/1.1 200 OK\r\n"
 END = b"Content-Length: 2\r\n\r\nhi"

@@ -19,11 +19,11 @@ import botocore.session
 from conformance.agents import Agent, Checks, cluster, member_status
 from pyconsul_agent.agent.cloud.discovery import aws_addresses
 from pyconsul_agent.env.real_process import RealProcess
-from testbed.addresses import claimed_net
-from testbed.cloud import aws_environment
-from testbed.environments import environment
-from testbed.processes import OURS, ROOT
-from testbed.waiting import wait_for
+from tests.support.addresses import claimed_net
+from tests.support.cloud import aws_environment
+from tests.support.environments import environment
+from tests.support.processes import OURS, ROOT
+from tests.support.waiting import wait_for
 
 REGION = "eu-west-1"
 TAG = {"region": REGION, "tag_key": "role", "tag_value": "consul server"}

@@ -19,8 +19,8 @@ from conformance.cli import real as real_cli
 from conformance.mesh.connect_ca import connect_ca
 from conformance.scenarios import run_scenarios
 from conformance.tls.auto_encrypt import auto_encrypt
-from testbed.processes import OURS, SERVER_PORT
-from testbed.waiting import until, wait_for
+from tests.support.processes import OURS, SERVER_PORT
+from tests.support.waiting import until, wait_for
 
 Program = tuple[str, ...]
 

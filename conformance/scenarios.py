@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 
 from conformance.agents import Checks
-from testbed.programs import Missing, real_consul, report_missing
+from tests.support.programs import Missing, real_consul, report_missing
 
 Scenario = Callable[[Checks, tuple[str, ...]], None]
 """Takes where to count and the command that starts the real Consul."""

@@ -12,8 +12,8 @@ from typing import Any
 from dnslib import DNSRecord
 
 from conformance.agents import WAIT_S, Agent, Checks
-from testbed.processes import DNS_PORT
-from testbed.waiting import until
+from tests.support.processes import DNS_PORT
+from tests.support.waiting import until
 
 DNS_TIMEOUT_S = 3.0
 

@@ -19,8 +19,8 @@ from typing import Any
 from conformance.agents import WAIT_S, Agent, Checks, cluster, leader_known, serf_health
 from conformance.consul_peer import PATIENT
 from conformance.scenarios import run_scenarios
-from testbed.processes import HTTP_PORT, OURS, SERVER_PORT
-from testbed.waiting import until
+from tests.support.processes import HTTP_PORT, OURS, SERVER_PORT
+from tests.support.waiting import until
 
 Program = tuple[str, ...]
 

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from testbed.processes import ROOT
+from tests.support.processes import ROOT
 
 PAGES = ("README.md", "docs/learn/python.md", "docs/learn/tutorial.md", "docs/checks.md", "docs/protocol/dns.md")
 BLOCK = re.compile(

@@ -17,7 +17,7 @@ from typing import Any
 from conformance.agents import Agent, Answer, Checks, cluster, leader_known
 from conformance.dns.query import ask
 from conformance.scenarios import guarded
-from testbed.processes import DNS_PORT, OURS, SERVER_PORT
+from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
 
 NAMES = ("dc1", "dc2")
 PASSED_ON = (

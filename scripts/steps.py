@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from testbed.downloads import NO_DOWNLOAD
-from testbed.environments import STAMP, NoEnvironment, environment, fingerprint
+from tests.support.downloads import NO_DOWNLOAD
+from tests.support.environments import STAMP, NoEnvironment, environment, fingerprint
 
 ROOT = Path(__file__).resolve().parents[1]
 VENV = ROOT / ".venv"
@@ -75,8 +75,10 @@ STEPS = (
     # Too slow for every change.
     Step("mixed", short="python -m conformance.mixed", long="python -m conformance.mixed --minutes 10", lane=2),
     Step("torture", short="scripts/torture --seconds 60 --seed 7", long="scripts/torture --seconds 3600", lane=2),
-    Step("journal", long="python -m testbed.journal_run 1 300"),
-    Step("watchers", short="python -m testbed.watching 2 7", long="python -m testbed.watching 1 200", lane=2),
+    Step("journal", long="python -m tests.support.journal_run 1 300"),
+    Step(
+        "watchers", short="python -m tests.support.watching 2 7", long="python -m tests.support.watching 1 200", lane=2
+    ),
     Step("watched_pairs", long="env WATCH_PAIRS=2000 pytest tests/integration/test_watchers.py"),
     Step("gossip_peer", short="python -m conformance.gossip.peer", lane=2),
     Step("clients", short="python -m conformance.clients", long="python -m conformance.clients --long", lane=2),

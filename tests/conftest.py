@@ -86,7 +86,7 @@ def leaves_nothing_behind():
 
 @pytest.fixture
 async def clean_loop():
-    from testbed.loops import left_clean
+    from tests.support.loops import left_clean
 
     async with left_clean():
         yield

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 
 from conformance.agents import Agent, Checks
 from pyconsul_agent.cli.main import main
-from testbed.acl import MANAGEMENT
-from testbed.issuer import Issuer
-from testbed.processes import HTTP_PORT
+from tests.support.acl import MANAGEMENT
+from tests.support.issuer import Issuer
+from tests.support.processes import HTTP_PORT
 
 Outcome = tuple[int, str, str]
 """Exit code, stdout, stderr."""

@@ -25,8 +25,8 @@ from pathlib import Path
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from testbed.certificates import Authority, ed25519_key, p256_key, rsa_key
-from testbed.identity_provider import encoded, public_pem, signature
+from tests.support.certificates import Authority, ed25519_key, p256_key, rsa_key
+from tests.support.identity_provider import encoded, public_pem, signature
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "acl" / "logins.json"
 SOURCES = ("static", "jwks", "discovery")

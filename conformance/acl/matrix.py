@@ -25,7 +25,7 @@ from typing import Any
 from conformance.dns.replies import packet
 from pyconsul_agent.sim.http_client import Answer
 from pyconsul_agent.wire import dns
-from testbed.acl_cluster import API, ROOT, ACLCluster, simulate
+from tests.support.acl_cluster import API, ROOT, ACLCluster, simulate
 
 FOLDER = Path(__file__).parents[1] / "golden" / "acl"
 NOBODY = "00000000-9999-4999-8999-999999999999"

@@ -12,11 +12,11 @@ from conformance.acl import commands as acl_commands
 from conformance.agents import Agent, Checks, cluster, leader_known
 from conformance.scenarios import run_scenarios
 from pyconsul_agent.cli.dns_question import trouble_with
-from testbed.acl import DEFAULT_DENY, MANAGEMENT
-from testbed.addresses import claimed_net
-from testbed.issuer import Issuer
-from testbed.processes import DNS_PORT, OURS, SERVER_PORT
-from testbed.waiting import wait_for
+from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.addresses import claimed_net
+from tests.support.issuer import Issuer
+from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
+from tests.support.waiting import wait_for
 
 Program = tuple[str, ...]
 

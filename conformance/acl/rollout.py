@@ -19,9 +19,9 @@ from pathlib import Path
 from conformance.agents import Agent, Checks, cluster, leader_known
 from conformance.scenarios import guarded
 from pyconsul_agent.cli.dns_question import trouble_with
-from testbed.addresses import claimed_net
-from testbed.processes import DNS_PORT, HTTP_PORT, OURS, ROOT, SERVER_PORT
-from testbed.waiting import wait_for
+from tests.support.addresses import claimed_net
+from tests.support.processes import DNS_PORT, HTTP_PORT, OURS, ROOT, SERVER_PORT
+from tests.support.waiting import wait_for
 
 PAGE = ROOT / "docs" / "security.md"
 NET = "127.18.1"

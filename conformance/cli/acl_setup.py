@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from conformance.cli.setups import TEXTS, TOKEN, WEB, NotReady, Setup
-from testbed.issuer import Issuer
+from tests.support.issuer import Issuer
 
 SETTINGS = {"enabled": True, "default_policy": "deny", "tokens": {"agent": TOKEN}}
 APP = [{"Name": "app"}]

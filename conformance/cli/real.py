@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from conformance.agents import WAIT_S, Agent, Checks, cluster, leader_known
-from testbed.processes import HTTP_PORT, OURS, ROOT
-from testbed.waiting import until
+from tests.support.processes import HTTP_PORT, OURS, ROOT
+from tests.support.waiting import until
 
 KEY, OTHER_KEY = (base64.b64encode(bytes(range(start, start + 32))).decode() for start in (0, 100))
 SERVERS = ("127.0.1.2", "127.0.1.3", "127.0.1.4")

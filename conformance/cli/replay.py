@@ -30,7 +30,7 @@ from conformance.cli.acl_setup import ACL
 from conformance.cli.compare import KILLED, Result, problems
 from conformance.cli.setups import TOKEN, Cluster, Nothing, NotReady, Setup, environment
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "cli"
 PASSING = "passing.txt"

@@ -18,7 +18,7 @@ from typing import Any
 from urllib.parse import quote
 
 from conformance.http.agent import Exchange, send
-from testbed.processes import HTTP_PORT, OURS, ROOT, AgentProcess
+from tests.support.processes import HTTP_PORT, OURS, ROOT, AgentProcess
 
 KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 OTHER_KEY = "GtGw8rtA2YJ6ASxAb0c2mBmbtMmAhnuQ9wjCDXrH3Go="

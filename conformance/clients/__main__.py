@@ -26,8 +26,8 @@ from conformance.clients import (
     spring_cloud,
 )
 from conformance.clients.scenario import Scenario
-from testbed.processes import OURS
-from testbed.programs import Missing, real_consul
+from tests.support.processes import OURS
+from tests.support.programs import Missing, real_consul
 
 CLIENTS: dict[str, Callable[[Scenario], None]] = {
     "py-consul": libraries.py_consul,

@@ -11,9 +11,9 @@ from conformance.clients.installs import go_program
 from conformance.clients.libraries import count_reports
 from conformance.clients.scenario import FOLLOW_S, Scenario
 from pyconsul_agent.version import CONSUL_VERSION
-from testbed.acl import DEFAULT_DENY, MANAGEMENT
-from testbed.issuer import Issuer
-from testbed.processes import HTTP_PORT
+from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.issuer import Issuer
+from tests.support.processes import HTTP_PORT
 
 FLAGS = (DEFAULT_DENY, f"-encrypt={base64.b64encode(bytes(range(32))).decode()}")
 DRIVE_TIMEOUT_S = 280

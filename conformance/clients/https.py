@@ -13,8 +13,8 @@ from conformance.agents import Agent
 from conformance.clients.installs import HERE, debian11, python_client
 from conformance.clients.prometheus import ask
 from conformance.clients.scenario import Scenario
-from testbed.processes import ROOT
-from testbed.programs import program, real_consul
+from tests.support.processes import ROOT
+from tests.support.programs import program, real_consul
 
 ADDRESS = "127.25.21.1"
 HTTPS_PORT, PROMETHEUS_PORT = 8501, 9090

@@ -17,9 +17,9 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from testbed.downloads import run_download
-from testbed.environments import NoEnvironment, environment
-from testbed.programs import Missing, program
+from tests.support.downloads import run_download
+from tests.support.environments import NoEnvironment, environment
+from tests.support.programs import Missing, program
 
 HERE = Path(__file__).resolve().parent
 DEBIAN11 = HERE.parents[1] / "scripts" / "debian11"

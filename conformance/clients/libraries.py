@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from conformance.agents import serf_health
 from conformance.clients.installs import HERE, node_client, python_client
 from conformance.clients.scenario import Scenario
-from testbed.processes import HTTP_PORT, ROOT
-from testbed.programs import program
+from tests.support.processes import HTTP_PORT, ROOT
+from tests.support.programs import program
 
 DRIVE_TIMEOUT_S = 280
 

@@ -25,9 +25,9 @@ from typing import Any
 from conformance.agents import Agent
 from conformance.clients.scenario import Scenario
 from conformance.dns.query import ask
-from testbed.processes import DNS_PORT, HTTP_PORT
-from testbed.programs import Missing, program
-from testbed.waiting import until
+from tests.support.processes import DNS_PORT, HTTP_PORT
+from tests.support.programs import Missing, program
+from tests.support.waiting import until
 
 ADDRESS = "127.0.21.5"
 POSTGRES_PORT, REST_PORT = 5500, 8100

@@ -20,7 +20,7 @@ from urllib.request import urlopen
 from conformance.agents import Agent
 from conformance.clients.installs import debian11
 from conformance.clients.scenario import FOLLOW_S, Scenario
-from testbed.processes import HTTP_PORT
+from tests.support.processes import HTTP_PORT
 
 ADDRESS = "127.0.21.4"
 PORT = 9090

@@ -10,8 +10,8 @@ from conformance.acl.peer import manage, ready
 from conformance.agents import Agent
 from conformance.clients.installs import go_program
 from conformance.clients.scenario import Scenario, token_with
-from testbed.acl import DEFAULT_DENY
-from testbed.processes import HTTP_PORT
+from tests.support.acl import DEFAULT_DENY
+from tests.support.processes import HTTP_PORT
 
 ADDRESS = "127.0.21.6"
 RULES = """

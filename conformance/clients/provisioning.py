@@ -15,9 +15,9 @@ from conformance.acl.peer import LISTS, manage, ready, status
 from conformance.agents import Agent
 from conformance.clients.installs import HERE, conda_programs, python_client
 from conformance.clients.scenario import Scenario
-from testbed.acl import DEFAULT_DENY, MANAGEMENT
-from testbed.issuer import Issuer
-from testbed.processes import HTTP_PORT
+from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.issuer import Issuer
+from tests.support.processes import HTTP_PORT
 
 RUN_TIMEOUT_S = 240
 

@@ -19,8 +19,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from conformance.clients.installs import BUILD_TIMEOUT_S, HERE, call, installed, python_client
-from testbed.processes import ROOT
-from testbed.programs import Missing, program, report_missing
+from tests.support.processes import ROOT
+from tests.support.programs import Missing, program, report_missing
 
 NAME = "py-consul-suite"
 PYTEST = ("-m", "pytest", "-p", "py_consul_plugin", "--override-ini=addopts=", "--reruns=3", "--tb=short", "-rfERs")

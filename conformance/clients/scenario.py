@@ -11,7 +11,7 @@ from typing import Any
 
 from conformance.acl.peer import manage
 from conformance.agents import Agent, Checks, cluster, leader_known
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 FOLLOW_S = 60.0
 

@@ -13,9 +13,9 @@ from conformance.acl.peer import manage, ready
 from conformance.agents import Agent
 from conformance.clients.installs import SHORT_LIVED_JVM, java_class_path
 from conformance.clients.scenario import FOLLOW_S, Scenario, token_with
-from testbed.acl import DEFAULT_DENY
-from testbed.programs import program
-from testbed.waiting import wait_for
+from tests.support.acl import DEFAULT_DENY
+from tests.support.programs import program
+from tests.support.waiting import wait_for
 
 ADDRESS = "127.0.21.7"
 PORT = 8080

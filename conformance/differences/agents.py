@@ -14,8 +14,8 @@ from typing import Any
 from conformance.differences.caller import Caller
 from conformance.differences.messages import AGENT_IDS, ROOT, Json, Reply, Request
 from conformance.differences.xds_stream import Stream
-from testbed.processes import DNS_PORT, HTTP_PORT, AgentProcess, words_of
-from testbed.waiting import wait_for
+from tests.support.processes import DNS_PORT, HTTP_PORT, AgentProcess, words_of
+from tests.support.waiting import wait_for
 
 LATER, EARLIER = "1.16.4", "1.10.11"
 GRPC_PORT = 8502

@@ -12,8 +12,8 @@ import pytest
 from conformance.differences.agents import EARLIER, LATER, Program
 from conformance.differences.families import FAMILIES
 from conformance.differences.pair import LAYOUTS, LEADERS, Pair, Setup
-from testbed.addresses import claimed_net, own
-from testbed.processes import OURS
+from tests.support.addresses import claimed_net, own
+from tests.support.processes import OURS
 
 BINARIES = {LATER: "CONSUL_116", EARLIER: "CONSUL_110"}
 FIRST_FRESH = "DIFFERENCES_FIRST_SEED"

@@ -15,7 +15,7 @@ from conformance.differences.caller import Caller
 from conformance.differences.compare import Difference, compare
 from conformance.differences.messages import SNAPSHOT, Json, Reply, Request
 from conformance.differences.watchers import REFRESHED, Watchers
-from testbed.waiting import until
+from tests.support.waiting import until
 
 LAYOUTS = {
     "apart": "a server of each",

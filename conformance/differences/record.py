@@ -20,8 +20,8 @@ from conformance.differences.caller import Caller
 from conformance.differences.compare import unequal
 from conformance.differences.messages import SNAPSHOT, Reply, with_option
 from conformance.differences.pair import Pair, Setup
-from testbed.addresses import claimed_net
-from testbed.processes import OURS
+from tests.support.addresses import claimed_net
+from tests.support.processes import OURS
 
 
 class _ClusterLine:

@@ -16,7 +16,7 @@ from pyconsul_agent.sim.cluster import Cluster
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import request
 from pyconsul_agent.sim.world import World
-from testbed.processes import DNS_PORT, HTTP_PORT
+from tests.support.processes import DNS_PORT, HTTP_PORT
 
 
 class SimulatedLine:

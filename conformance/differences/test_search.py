@@ -11,7 +11,7 @@ from conformance.differences.families import FAMILIES, read_of
 from conformance.differences.messages import SECRETS, Reply, Request
 from conformance.differences.shrink import shrink
 from conformance.differences.writes import Writer
-from testbed.processes import ROOT
+from tests.support.processes import ROOT
 
 
 def register(**members):

@@ -11,7 +11,7 @@ from typing import Any
 from conformance.differences.agents import Agent, receive
 from conformance.differences.caller import Caller, in_order
 from conformance.differences.messages import Reply, Request, with_option
-from testbed.waiting import until
+from tests.support.waiting import until
 
 REFRESHED = re.compile(r"/v1/(health/(service|connect|ingress)/|catalog/(service|connect)|discovery-chain|.*/match\?)")
 """Reads that an agent keeps up to date in the background under `?cached`."""

@@ -30,7 +30,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.prepared import BYTES_MAX
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.wire import dns
-from testbed.memory_net import Clock, Recorder, run
+from tests.support.memory_net import Clock, Recorder, run
 
 PEER = ("192.0.2.7", 5353)
 RECURSOR = ("192.0.2.53", 53)

@@ -44,8 +44,8 @@ from conformance.dns.replies import (
 )
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 from pyconsul_agent.wire import dns
-from testbed.processes import AgentProcess
-from testbed.waiting import until, wait_for
+from tests.support.processes import AgentProcess
+from tests.support.waiting import until, wait_for
 
 CASES = Path(__file__).parents[1] / "golden/dns/cases"
 LATER_CASES, LATER_VERSION = Path(__file__).parents[1] / "golden/1.16/dns/cases", "1.16.4"

@@ -27,8 +27,8 @@ from typing import Any
 
 from conformance.agents import Agent, Checks, cluster
 from pyconsul_agent.wire import dns
-from testbed.processes import OURS, ROOT
-from testbed.programs import Missing, program, report_missing
+from tests.support.processes import OURS, ROOT
+from tests.support.programs import Missing, program, report_missing
 
 INSIDE = "PYCONSUL_RESOLVERS_INSIDE"
 PROGRAMS = ("dig", "getent", "dnsmasq", "unbound", "haproxy", "ip")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from conformance.agents import Agent, Checks, cluster, leader_known, member_status
 from conformance.gossip.views import FAST, Program, pool
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 LIMIT_S = 60.0
 POLL_S = 0.02

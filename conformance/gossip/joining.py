@@ -11,7 +11,7 @@ import time
 from conformance.agents import Agent, cluster, member_status
 from conformance.gossip.lan import KEY, OTHER_KEY, Start
 from conformance.gossip.views import FAST, START_S, NamedChecks, Program, all_see, statuses
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 SERVER = ("-server", "-bootstrap-expect=1")
 NOBODY = "nobody"

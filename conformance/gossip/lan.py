@@ -35,8 +35,8 @@ from conformance.gossip.views import (
     rotate,
     statuses,
 )
-from testbed.processes import OURS
-from testbed.waiting import until
+from tests.support.processes import OURS
+from tests.support.waiting import until
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 OTHER_KEY = base64.b64encode(bytes(range(100, 116))).decode()

@@ -19,7 +19,7 @@ from conformance.gossip.serf import serf
 from conformance.gossip.upgrade import upgrade, verify_matrix
 from conformance.gossip.views import NamedChecks, Program
 from conformance.gossip.wan import wan
-from testbed.programs import Missing, program, real_consul, report_missing
+from tests.support.programs import Missing, program, real_consul, report_missing
 
 SERF_KEY = bytes(range(32))
 AT_ONCE_MAX, START_INTERVAL_S = 6, 1.5

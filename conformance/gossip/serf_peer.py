@@ -27,7 +27,7 @@ from pyconsul_agent.serf.effects import QueryReceived
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.keyring import Keyring
-from testbed.programs import Missing, program, report_missing
+from tests.support.programs import Missing, program, report_missing
 
 SERF_GOSSIP, SERF_RPC = ("127.0.0.1", 17946), "127.0.0.1:17373"
 OUR_HOST, OUR_PORT = "127.0.0.2", 17946

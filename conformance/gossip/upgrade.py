@@ -22,8 +22,8 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
 from pyconsul_agent.serf.consul import AgentTags, client_tags
 from pyconsul_agent.swim.keyring import Keyring
-from testbed.processes import LAN_PORT, OURS
-from testbed.waiting import until
+from tests.support.processes import LAN_PORT, OURS
+from tests.support.waiting import until
 
 COMBINATIONS = tuple(product((True, False), repeat=2))
 """(verify_incoming, verify_outgoing)."""

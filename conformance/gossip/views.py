@@ -7,8 +7,8 @@ import threading
 from collections.abc import Callable, Sequence
 
 from conformance.agents import Agent, Checks, leader_known, member_status
-from testbed.processes import OURS
-from testbed.waiting import until
+from tests.support.processes import OURS
+from tests.support.waiting import until
 
 Program = tuple[str, ...]
 Member = tuple[str, str, tuple[tuple[str, str], ...]]

@@ -37,7 +37,7 @@ from pyconsul_agent.serf.consul import AgentTags, client_tags
 from pyconsul_agent.swim.config import WAN
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.logging import LogStream
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 WAN_PORT = 8302
 QUICK_WAN = '-hcl=gossip_wan { probe_interval = "1s" probe_timeout = "500ms" }'

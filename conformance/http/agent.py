@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from testbed.processes import AgentProcess
+from tests.support.processes import AgentProcess
 
 PORTS = ("http", "server", "serf_lan", "serf_wan", "dns")
 PORTS_PER_AGENT = 20

@@ -25,8 +25,8 @@ from urllib.parse import quote
 from pyconsul_agent.query.bexpr.expression import compile_filter
 from pyconsul_agent.structs.catalog import ServiceNode
 from pyconsul_agent.wire.go.gojson_reader import decode
-from testbed.processes import AgentProcess
-from testbed.programs import Missing, real_consul, report_missing
+from tests.support.processes import AgentProcess
+from tests.support.programs import Missing, real_consul, report_missing
 
 ADDRESS = "127.77.3.1"
 PORT = 28500

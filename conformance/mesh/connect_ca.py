@@ -8,7 +8,7 @@ from itertools import count
 from conformance.agents import Agent, Checks, cluster, leader_known, member_status
 from conformance.tls.certificates import describe
 from pyconsul_agent.env import pem
-from testbed.processes import OURS
+from tests.support.processes import OURS
 
 FIRST, SECOND, THIRD = "127.25.22.11", "127.25.22.12", "127.25.22.13"
 NEAR, FAR = "127.25.22.14", "127.25.22.15"

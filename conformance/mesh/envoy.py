@@ -22,10 +22,10 @@ from conformance.agents import Checks, cluster
 from conformance.clients.installs import python_client
 from conformance.mesh.envoy_gateways import Gateways
 from conformance.mesh.envoy_mesh import ADMIN_PORT, APP_PORT, PATIENCE_S, PROXY_PORT, REFUSED, Mesh
-from testbed.addresses import claimed_net
-from testbed.processes import OURS
-from testbed.programs import Missing, report_missing
-from testbed.waiting import until, wait_for
+from tests.support.addresses import claimed_net
+from tests.support.processes import OURS
+from tests.support.programs import Missing, report_missing
+from tests.support.waiting import until, wait_for
 
 NET = "127.25.31"
 API, QUERY, IMPOSTOR, HTTP2, EXPOSED = 9191, 9192, 9193, 9194, 21500

@@ -15,9 +15,9 @@ from typing import Any
 
 from conformance.agents import Agent
 from conformance.tls.certificates import make_files
-from testbed.acl import MANAGEMENT
-from testbed.processes import OURS, AgentProcess
-from testbed.waiting import wait_for
+from tests.support.acl import MANAGEMENT
+from tests.support.processes import OURS, AgentProcess
+from tests.support.waiting import wait_for
 
 PATIENCE_S = 60.0
 APP_PORT, ADMIN_PORT, PROXY_PORT = 8080, 19000, 21000

@@ -16,8 +16,8 @@ from typing import Any
 from conformance.agents import Agent, Checks, cluster
 from conformance.scenarios import run_scenarios
 from pyconsul_agent.env.loop_thread import LoopThread
-from testbed.mesh import PATIENCE_S, echoes, serving
-from testbed.processes import HTTP_PORT, OURS, ROOT
+from tests.support.mesh import PATIENCE_S, echoes, serving
+from tests.support.processes import HTTP_PORT, OURS, ROOT
 
 FLAGS = (
     "-server", "-bootstrap", "-hcl=connect{enabled=true}", "-hcl=performance{raft_multiplier=1}",

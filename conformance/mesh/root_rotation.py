@@ -18,8 +18,8 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
-from testbed.mesh import ROTATION, echoes, eventually, log_into, serving
-from testbed.processes import HTTP_PORT, OURS
+from tests.support.mesh import ROTATION, echoes, eventually, log_into, serving
+from tests.support.processes import HTTP_PORT, OURS
 
 ADDRESS = "127.25.28.21"
 SERVICES = 200

@@ -26,7 +26,7 @@ from conformance.http import golden as http_golden
 from conformance.http.agent import PORTS, Answer
 from conformance.http.compare import Comparison, Observed, observe, parse_json
 from conformance.http.stages import Processes
-from testbed.processes import DNS_PORT, HTTP_PORT, LAN_PORT, SERVER_PORT
+from tests.support.processes import DNS_PORT, HTTP_PORT, LAN_PORT, SERVER_PORT
 
 SCENARIOS = http_golden.ROOT / "scenarios"
 TRANSCRIPTS = http_golden.ROOT / "transcripts"

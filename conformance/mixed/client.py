@@ -21,8 +21,8 @@ from conformance.consul_peer import Program, is_voter, raft_ids
 from conformance.mixed import api as mixed_api
 from conformance.mixed import dns as mixed_dns
 from conformance.mixed.api import CLIENT, Client
-from testbed.processes import OURS
-from testbed.waiting import until
+from tests.support.processes import OURS
+from tests.support.waiting import until
 
 REST_S = 30.0
 """Between two turns, so that the machine is left to others as well."""

@@ -9,7 +9,7 @@ from typing import Any
 from dnslib import QTYPE, DNSRecord
 
 from conformance.agents import Agent
-from testbed.processes import DNS_PORT
+from tests.support.processes import DNS_PORT
 
 TIMEOUT_S = 5.0
 MANY = 40

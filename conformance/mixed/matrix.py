@@ -29,10 +29,10 @@ from conformance.mixed import client as mixed_client
 from conformance.scenarios import guarded
 from conformance.wan import alive, of
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
-from testbed.addresses import claimed_net
-from testbed.processes import OURS
-from testbed.programs import Missing, real_consul, report_missing
-from testbed.waiting import until
+from tests.support.addresses import claimed_net
+from tests.support.processes import OURS
+from tests.support.programs import Missing, real_consul, report_missing
+from tests.support.waiting import until
 
 QUICK = (
     "-hcl=performance { raft_multiplier = 1 } "

@@ -25,9 +25,9 @@ from conformance.agents import Checks
 from conformance.clients.installs import conda_programs, go_program, python_client
 from conformance.stack.site import HOST, LOCAL, PATIENCE_S, Site, isolated
 from conformance.stack.traffic import ANSWER, ask, billing, traffic
-from testbed.processes import OURS, ROOT, AgentProcess
-from testbed.programs import Missing, report_missing
-from testbed.waiting import wait_for
+from tests.support.processes import OURS, ROOT, AgentProcess
+from tests.support.programs import Missing, report_missing
+from tests.support.waiting import wait_for
 
 FOLDER = Path("/run/stack")
 """It ends with the namespaces, and is short enough for the paths of Nomad's sockets."""

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from conformance.stack.recipes import Recipe
-from testbed.acl import MANAGEMENT
-from testbed.processes import ROOT, AgentProcess
-from testbed.programs import Missing, program
-from testbed.waiting import wait_for
+from tests.support.acl import MANAGEMENT
+from tests.support.processes import ROOT, AgentProcess
+from tests.support.programs import Missing, program
+from tests.support.waiting import wait_for
 
 PATIENCE_S = 90.0
 HOST, SERVERS = "10.77.0.1", ("10.77.0.11", "10.77.0.12", "10.77.0.13")

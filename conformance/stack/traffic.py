@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from conformance.stack.site import HOST, PATIENCE_S
-from testbed.waiting import until
+from tests.support.waiting import until
 
 ANSWER = "api billing"
 PAUSE_S = 0.1

@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 
 from conformance.agents import Checks, cluster, leader_known, member_status
-from testbed.certificates import ServerFiles
-from testbed.processes import OURS
+from tests.support.certificates import ServerFiles
+from tests.support.processes import OURS
 
 SERVER, CLIENT = "127.25.22.1", "127.25.22.2"
 HTTPS_PORT = 8501

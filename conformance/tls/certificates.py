@@ -9,7 +9,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from testbed.certificates import Authority, p256_key
+from tests.support.certificates import Authority, p256_key
 
 HOURS_OF_YEAR = 8766
 YEARS_FROM_HOURS = 8760

@@ -29,10 +29,10 @@ from typing import Any
 from conformance.http.agent import NotReady, combine
 from conformance.tls.calls import Caller, refusal
 from conformance.tls.certificates import describe, make_files, openssl
-from testbed.addresses import claimed_net
-from testbed.processes import OURS, AgentProcess
-from testbed.programs import Missing, real_consul, report_missing
-from testbed.waiting import until
+from tests.support.addresses import claimed_net
+from tests.support.processes import OURS, AgentProcess
+from tests.support.programs import Missing, real_consul, report_missing
+from tests.support.waiting import until
 
 FOLDER = Path(__file__).parents[1] / "golden" / "tls"
 NET = "127.25.0"

@@ -30,7 +30,7 @@ from pyconsul_agent.wire.ipc import (
     encode,
 )
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
-from testbed.formats import OldRequestHeader
+from tests.support.formats import OldRequestHeader
 
 KEY_COMMANDS = ("list-keys", "install-key", "use-key", "remove-key")
 REQUESTS: dict[str, Any] = {

@@ -49,7 +49,7 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest, TombstoneRequest
 from pyconsul_agent.wire import msgpack, raft, snapshot
 from pyconsul_agent.wire.snapshot_records import records_of
-from testbed.formats import decode_entries
+from tests.support.formats import decode_entries
 
 Vector = dict[str, Any]
 

@@ -38,7 +38,7 @@ from pyconsul_agent.wire.yamux_frames import (
     StreamOpened,
     encode_header,
 )
-from testbed.formats import read_archive
+from tests.support.formats import read_archive
 
 Vector = dict[str, Any]
 

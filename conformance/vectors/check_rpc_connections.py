@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool
 from pyconsul_agent.runtime.rpc.server import RPCServer
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.yamux_frames import HEADER
-from testbed.memory_net import Clock, MemoryNet, Recorder, run
+from tests.support.memory_net import Clock, MemoryNet, Recorder, run
 
 LENIENT = {"open then FIN without data"}  # the original closes the connection; we close only the stream
 GRPC_SETTINGS = bytes.fromhex("000006040000000000000500004000")

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.wire.subscribe import EVENT, REQUEST
-from testbed.memory_net import Clock, MemoryNet, Recorder, run
+from tests.support.memory_net import Clock, MemoryNet, Recorder, run
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, SETTINGS, PING = 0, 1, 4, 6

@@ -25,7 +25,7 @@ from pyconsul_agent.swim.timing import (
     suspicion_timeout_ns,
 )
 from pyconsul_agent.wire.gossip import Alive, Dead, PushNodeState, Suspect, address_bytes
-from testbed.gossip.delegate import NoDelegate
+from tests.support.gossip.delegate import NoDelegate
 
 Vector = dict[str, Any]
 

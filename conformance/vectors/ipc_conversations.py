@@ -26,7 +26,7 @@ from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringResponses
 from pyconsul_agent.wire import ipc
 from pyconsul_agent.wire.msgpack import build
-from testbed.formats import OldRequestHeader
+from tests.support.formats import OldRequestHeader
 
 VECTORS = Path(__file__).resolve().parents[1] / "vectors" / "ipc"
 

@@ -37,10 +37,10 @@ from scripts.benches.frame import (
     until,
     wrk,
 )
-from testbed.acl_cluster import ROOT, rule
-from testbed.certificates import p256_key
-from testbed.identity_provider import jwt, public_pem
-from testbed.processes import HTTP_PORT
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.certificates import p256_key
+from tests.support.identity_provider import jwt, public_pem
+from tests.support.processes import HTTP_PORT
 
 RATE_MIN, TOKEN_US_MAX, MEMORY_MIB_MAX, LOGIN_MS_MAX = 0.85, 5.0, 30.0, 50.0
 KEYS, LOGINS, WRITERS = 5000, 21, 8

@@ -40,8 +40,8 @@ from scripts.benches.frame import (
 from scripts.benches.kv import SCRIPT, VALUE_BYTES
 from scripts.benches.rounds import alternate, table
 from scripts.benches.watches import DIALS_AT_ONCE, allow_connections
-from testbed.processes import AgentProcess
-from testbed.programs import Missing
+from tests.support.processes import AgentProcess
+from tests.support.programs import Missing
 
 RATE_GOAL, READERS_GOAL_S = 0.9, 1.0
 SETTINGS = {OURS: "", "with values": 'kv_prefixes=[""]', "without": "enabled=false"}

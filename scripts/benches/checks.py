@@ -22,8 +22,8 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-from testbed.processes import OURS, AgentProcess, processor_s, words_of
-from testbed.waiting import wait_for
+from tests.support.processes import OURS, AgentProcess, processor_s, words_of
+from tests.support.waiting import wait_for
 
 LAG_P99_S_MAX = 0.05
 CPU_SHARE_MAX = 0.6

@@ -25,7 +25,7 @@ from tempfile import TemporaryDirectory
 from scripts.benches.frame import OURS, Make, Server, count, fleet, parser, until
 from scripts.benches.stalls import CONFIG, LIMIT_S
 from scripts.benches.watches import allow_connections
-from testbed.processes import HTTP_PORT, ROOT
+from tests.support.processes import HTTP_PORT, ROOT
 
 KEY_BYTES, TREE_KEYS, TREE_VALUE_BYTES, INSTANCES = 250_000, 500, 500, 100
 READER = " ".join(f'{kind}_prefix "" {{ policy = "read" }}' for kind in ("key", "node", "service"))

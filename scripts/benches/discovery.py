@@ -41,9 +41,9 @@ from scripts.benches.frame import (
     until,
 )
 from scripts.benches.rounds import table
-from testbed.acl_cluster import ROOT as MANAGEMENT
-from testbed.acl_cluster import rule
-from testbed.processes import HTTP_PORT, ROOT
+from tests.support.acl_cluster import ROOT as MANAGEMENT
+from tests.support.acl_cluster import rule
+from tests.support.processes import HTTP_PORT, ROOT
 
 RATIO_MAX, PER_THOUSAND_MAX = 1.1, 1.0
 CALM_S = 5.0

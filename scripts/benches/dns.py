@@ -35,8 +35,8 @@ from pathlib import Path
 from scripts.benches.frame import OURS, Load, Make, Meter, Server, count, first_line, fleet, makes, parser
 from scripts.benches.rounds import NSD, Rounds, alternate, conclude
 from scripts.benches.ways import CLIENT, FOLLOWER, LEADER, Datacenter, datacenters
-from testbed.processes import DNS_PORT, AgentProcess, processor_s
-from testbed.waiting import until
+from tests.support.processes import DNS_PORT, AgentProcess, processor_s
+from tests.support.waiting import until
 
 OUTSTANDING = 100
 COLD_NAMES = 2000

@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from pyconsul_agent.env.shortcuts import VARIABLE
-from testbed.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
-from testbed.programs import Missing, program, real_consul
+from tests.support.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
+from tests.support.programs import Missing, program, real_consul
 
 FIRST_ADDRESS = 11
 START_TIMEOUT_S = 30.0

@@ -14,7 +14,7 @@ import time
 
 from scripts.benches.frame import Make, Server
 from scripts.benches.outage import Figure, Limit, Writers, options_of, run, settle, three
-from testbed.processes import HTTP_PORT, STOP_TIMEOUT_S
+from tests.support.processes import HTTP_PORT, STOP_TIMEOUT_S
 
 GAP, CALL = Limit(0.2, 0.2), Limit(8.0, 8.0)
 AFTERWARDS_S = 0.5

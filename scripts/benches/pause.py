@@ -15,7 +15,7 @@ from pathlib import Path
 
 from scripts.benches.frame import Make, Server, until
 from scripts.benches.outage import Figure, Limit, Writers, options_of, run, settle, three
-from testbed.processes import STOP_TIMEOUT_S
+from tests.support.processes import STOP_TIMEOUT_S
 
 LIMITS = {1: Limit(2.0, 4.0), 5: Limit(8.0, 12.0)}
 """By multiplier: nobody can tell a stopped process from a slow one before the heartbeat time-out."""

@@ -25,8 +25,8 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import encode, pack
 from pyconsul_agent.wire.snapshot import write_archive
-from testbed.processes import HTTP_PORT, AgentProcess, words_of
-from testbed.waiting import wait_for
+from tests.support.processes import HTTP_PORT, AgentProcess, words_of
+from tests.support.waiting import wait_for
 
 START_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 60.0

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dnslib import DNSRecord
 
 from scripts.benches.frame import OURS, Make, Server, fleet, parser
-from testbed.processes import ROOT
+from tests.support.processes import ROOT
 
 DNS_PORT = 8600
 KEPT = 50

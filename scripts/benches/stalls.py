@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.heap import UPKEEP_S
 from scripts.benches.frame import OURS, PER_TXN, Make, Server, fleet, parser, until
-from testbed.processes import HTTP_PORT, ROOT
+from tests.support.processes import HTTP_PORT, ROOT
 
 LIMIT_S = 0.1
 KEYS, SERVICES, WATCHERS, POLICIES = 100_000, 50_000, 10_000, 5000

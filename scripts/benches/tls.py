@@ -24,7 +24,7 @@ from pyconsul_agent.wire import msgpack
 from scripts.benches.frame import OURS, Fleet, Make, Server, fleet, makes, need_wrk, parser, spread, wrk
 from scripts.benches.kv import SCRIPT as WRITES
 from scripts.benches.rpc import Calls, times
-from testbed.certificates import ServerFiles
+from tests.support.certificates import ServerFiles
 
 HTTP_PORT, HTTPS_PORT = 8500, 8501
 IDLE_CONNECTIONS, FIRST_CONNECTIONS = 170, 20

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from scripts.benches.frame import START_TIMEOUT_S, Fleet, Load, Make, Server, leader_of, side_by_side, until
-from testbed.processes import SERVER_PORT
-from testbed.waiting import wait_for
+from tests.support.processes import SERVER_PORT
+from tests.support.waiting import wait_for
 
 LEADER, FOLLOWER, CLIENT, RELAYED = "leader", "follower", "client > leader", "client > follower"
 CACHE = "client"

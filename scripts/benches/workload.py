@@ -39,8 +39,8 @@ from scripts.benches.frame import (
 )
 from scripts.benches.rounds import alternate, conclude
 from scripts.benches.ways import CLIENT, Datacenter
-from testbed.acl_cluster import ROOT, rule
-from testbed.processes import HTTP_PORT
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.processes import HTTP_PORT
 
 GOAL, WATCHERS, KEYS, INSTANCES = 1.5, 1000, 2000, 20
 RULES = "".join(

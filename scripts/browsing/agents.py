@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from scripts.browsing import fill
-from testbed.acl import DEFAULT_DENY, MANAGEMENT
-from testbed.certificates import DAY, Authority
-from testbed.processes import HTTP_PORT, AgentProcess, words_of
-from testbed.waiting import wait_for
+from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.certificates import DAY, Authority
+from tests.support.processes import HTTP_PORT, AgentProcess, words_of
+from tests.support.waiting import wait_for
 
 START_S = 120.0
 HISTORY = 'history { kv_prefixes = ["config/", "trial/"] }'

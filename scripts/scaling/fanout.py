@@ -24,7 +24,7 @@ from pyconsul_agent.structs.methods import CATALOG_REGISTER
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from scripts.scaling.work import Lines, instance
-from testbed.processes import SERVER_PORT
+from tests.support.processes import SERVER_PORT
 
 SERVERS = 3
 INSTANCES = 3

@@ -9,7 +9,7 @@ from functools import partial
 
 from pyconsul_agent.sim.checkers import blocking, monotone_index
 from pyconsul_agent.sim.history import History, Operation, Violation
-from testbed.checkers import holders, real_time, register, watched
+from tests.support.checkers import holders, real_time, register, watched
 
 
 @dataclass(frozen=True, slots=True)

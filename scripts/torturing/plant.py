@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from pyconsul_agent.sim.history import Operation
-from testbed.checkers.holders import Terms
+from tests.support.checkers.holders import Terms
 
 Plant = Callable[[list[Operation], random.Random], bool]
 

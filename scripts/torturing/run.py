@@ -20,7 +20,7 @@ from scripts.torturing.net import Net
 from scripts.torturing.plant import planted
 from scripts.torturing.record import Generation, Recorder
 from scripts.torturing.server import Server
-from testbed.certificates import ServerFiles
+from tests.support.certificates import ServerFiles
 
 KEYS, LOCKS = 8, 3
 REGISTERS_S, LOCKS_S = 12.0, 60.0

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from scripts.torturing.ask import Answer, NoAnswer, ask
 from scripts.torturing.net import Net, run
-from testbed.processes import OURS, AgentProcess, words_of
+from tests.support.processes import OURS, AgentProcess, words_of
 
 ROOT = Path(__file__).resolve().parents[2]
 BAD_WORDS = ("Traceback", "never retrieved", "was never awaited", "was destroyed but it is pending", "RuntimeWarning")

@@ -9,8 +9,8 @@ import socket
 from pathlib import Path
 from typing import Any, Self
 
-from testbed.processes import HTTP_TIMEOUT_S, OURS, AgentProcess, words_of
-from testbed.waiting import wait_for
+from tests.support.processes import HTTP_TIMEOUT_S, OURS, AgentProcess, words_of
+from tests.support.waiting import wait_for
 
 PATIENCE_S = 60.0
 """For what comes at once unless the machine is overloaded."""

@@ -11,10 +11,10 @@ import re
 
 import pytest
 
-from testbed.addresses import own
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent, dial, send
 from tests.integration.test_bad_input import RSS_GROWTH_MAX
+from tests.support.addresses import own
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

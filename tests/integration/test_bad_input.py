@@ -12,9 +12,9 @@ import zlib
 
 import pytest
 
-from testbed.addresses import own
-from testbed.waiting import wait_for
 from tests.integration.agents import CLOSE_S, Agent, answer_to, dial, send, until_closed
+from tests.support.addresses import own
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

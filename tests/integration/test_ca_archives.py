@@ -10,7 +10,7 @@ from pyconsul_agent.cli import sealed_ca
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.sync import Agent
-from testbed.certificates import Authority, p256_key, private
+from tests.support.certificates import Authority, p256_key, private
 
 EXTERNAL = Authority("Example CA", make_key=p256_key)
 

@@ -10,10 +10,10 @@ import threading
 
 import pytest
 
-from testbed.addresses import own
-from testbed.processes import is_running
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent
+from tests.support.addresses import own
+from tests.support.processes import is_running
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

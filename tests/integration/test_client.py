@@ -11,11 +11,11 @@ import aiohttp
 import pytest
 
 from pyconsul_agent import Agent, APIError, Consul, ConsulError, LockLost, NoAnswer
-from testbed.addresses import WORKER
-from testbed.certificates import SERVER, ServerFiles
-from testbed.loops import until_clean
-from testbed.processes import AgentProcess, words_of
-from testbed.programs import Missing, real_consul
+from tests.support.addresses import WORKER
+from tests.support.certificates import SERVER, ServerFiles
+from tests.support.loops import until_clean
+from tests.support.processes import AgentProcess, words_of
+from tests.support.programs import Missing, real_consul
 
 HOST = f"127.21.9.{WORKER + 1}"
 URL = f"http://{HOST}:8500"

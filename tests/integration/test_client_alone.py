@@ -19,7 +19,7 @@ def alone(*arguments):
 
 @pytest.mark.slow
 def test_the_blocking_client_works_and_the_rest_says_what_it_needs(consul):
-    done = alone(ROOT / "testbed" / "client_alone.py", consul.url)
+    done = alone(ROOT / "tests" / "support" / "client_alone.py", consul.url)
     assert (done.stdout, done.stderr) == ("the blocking client works alone\n", "")
 
 

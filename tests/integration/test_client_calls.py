@@ -15,10 +15,10 @@ import pyconsul_agent as api
 from pyconsul_agent import Check, Txn, sync
 from pyconsul_agent.api.operations import Group
 from pyconsul_agent.env.loop_thread import LoopThread
-from testbed.addresses import WORKER
-from testbed.issuer import Issuer
-from testbed.processes import AgentProcess, words_of
-from testbed.programs import Missing, real_consul
+from tests.support.addresses import WORKER
+from tests.support.issuer import Issuer
+from tests.support.processes import AgentProcess, words_of
+from tests.support.programs import Missing, real_consul
 
 HOST = f"127.21.10.{WORKER + 1}"
 TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"

@@ -20,7 +20,7 @@ from pyconsul_agent.api import holds, registration, watching
 from pyconsul_agent.api.caller import finish
 from pyconsul_agent.api.transport import is_blocking
 from pyconsul_agent.config.options import Limits
-from testbed.fault_proxy import DAMAGES, PAUSED, REFUSALS, FaultProxy
+from tests.support.fault_proxy import DAMAGES, PAUSED, REFUSALS, FaultProxy
 
 pytestmark = pytest.mark.slow
 

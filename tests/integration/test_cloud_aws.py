@@ -13,12 +13,12 @@ import pytest
 from pyconsul_agent.agent.cloud.discovery import aws_addresses
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
-from testbed.addresses import own
-from testbed.cloud import aws_environment, ec2_error, ec2_page, web_server
-from testbed.loops import run_async
-from testbed.processes import ROOT
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent
+from tests.support.addresses import own
+from tests.support.cloud import aws_environment, ec2_error, ec2_page, web_server
+from tests.support.loops import run_async
+from tests.support.processes import ROOT
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

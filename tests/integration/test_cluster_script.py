@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from testbed.addresses import own
-from testbed.waiting import until
+from tests.support.addresses import own
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]

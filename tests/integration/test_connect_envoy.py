@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 
-from testbed.addresses import own
-from testbed.certificates import ServerFiles
-from testbed.processes import OURS, ROOT, AgentProcess
-from testbed.waiting import wait_for
+from tests.support.addresses import own
+from tests.support.certificates import ServerFiles
+from tests.support.processes import OURS, ROOT, AgentProcess
+from tests.support.waiting import wait_for
 
 ADDRESS = own("127.0.31.31")
 

@@ -9,9 +9,9 @@ import socket
 
 import pytest
 
-from testbed.addresses import own
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent
+from tests.support.addresses import own
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 IP = own("127.0.2.41")

@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent import Check, sync
-from testbed.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.consul(external_checks={"enabled": True})

@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from testbed.waiting import wait_for
 from tests.integration.torture import Cluster, Torture, check
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
-from testbed.addresses import own
-from testbed.processes import ROOT
 from tests.integration.agents import PATIENCE_S, Agent
+from tests.support.addresses import own
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ import time
 
 import pytest
 
-from testbed.acl import MANAGEMENT
-from testbed.addresses import own
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent
+from tests.support.acl import MANAGEMENT
+from tests.support.addresses import own
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from testbed.addresses import own
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent
+from tests.support.addresses import own
+from tests.support.waiting import wait_for
 
 KEYS = 8
 WRITERS = 3

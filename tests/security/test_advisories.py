@@ -8,8 +8,8 @@ import pytest
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire import msgpack, netrpc, xds
-from testbed.acl_cluster import rule, simulate
 from tests.sim.test_xds import ON, REGISTER, subscribed, web
+from tests.support.acl_cluster import rule, simulate
 
 TESTS = Path(__file__).resolve().parents[1]
 HOST = {"Node": "host", "Address": "10.9.0.1"}

@@ -21,11 +21,11 @@ from pyconsul_agent.wire.gossip_crypto import NONCE_LENGTH, seal_packet, seal_st
 from pyconsul_agent.wire.gossip_packet import add_crc, compress_message, open_packet_body, pack_compounds
 from pyconsul_agent.wire.gossip_stream import StreamReader
 from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, UserEventMessage, encode, encode_tags
-from testbed.addresses import own
-from testbed.waiting import wait_for
 from tests.integration.agents import Agent, dial
 from tests.integration.test_bad_input import lzw_bomb
 from tests.security.gossip_peer import LAN_PORT, SILENCE_S, Stranger, exchange
+from tests.support.addresses import own
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

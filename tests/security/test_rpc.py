@@ -20,8 +20,8 @@ import pytest
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader, encode_request
-from testbed.addresses import own
 from tests.integration.agents import CLOSE_S, Agent, dial, send
+from tests.support.addresses import own
 
 pytestmark = pytest.mark.slow
 

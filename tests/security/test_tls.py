@@ -9,7 +9,7 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.wire.netrpc import FirstByte
-from testbed.memory_net import run
+from tests.support.memory_net import run
 from tests.unit.runtime.test_rpc_tls import AT, OK, VERIFIED, leader_of, tls, world
 
 

@@ -21,7 +21,7 @@ from pyconsul_agent.structs.acl_methods import GET_POLICY
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.methods import INTERNAL_EVENT_FIRE, STATUS_PING
 from pyconsul_agent.structs.requests import KeyRequest
-from testbed.acl_cluster import ROOT, rule, simulate
+from tests.support.acl_cluster import ROOT, rule, simulate
 
 DENIED, UNKNOWN = (403, "Permission denied"), (403, "ACL not found")
 NODES = rule("node_prefix", "", "read")

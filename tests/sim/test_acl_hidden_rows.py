@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import pytest
 
-from testbed.acl_cluster import rule, simulate
+from tests.support.acl_cluster import rule, simulate
 
 SEEDS = range(4)
 SLOW_SEEDS = range(4, 12)

@@ -8,9 +8,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS
 from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_S
-from testbed.acl_cluster import USER_ADDRESS, rule, simulate
-from testbed.certificates import Authority, ed25519_key, p256_key, rsa_key
-from testbed.identity_provider import HANGS, Provider, encoded, jwt, key_set, public_pem
+from tests.support.acl_cluster import USER_ADDRESS, rule, simulate
+from tests.support.certificates import Authority, ed25519_key, p256_key, rsa_key
+from tests.support.identity_provider import HANGS, Provider, encoded, jwt, key_set, public_pem
 
 KEY = p256_key()
 NO_KEY = "no known key successfully validated the token signature"

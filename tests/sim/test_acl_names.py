@@ -10,7 +10,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.requests import SessionRequest, TxnRequest
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.txn import TxnOp, TxnSessionOp
-from testbed.acl_cluster import rule, simulate
+from tests.support.acl_cluster import rule, simulate
 
 CONNECT = {"enabled": True}
 NODE_ID = "11111111-2222-4333-8444-555555555555"

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from conformance.dns.replies import packet
-from testbed.acl_cluster import ROOT, rule, simulate
+from tests.support.acl_cluster import ROOT, rule, simulate
 
 AGENTS, KEYS = rule("agent_prefix", "", "read"), rule("key_prefix", "", "write")
 

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from pyconsul_agent.config import build
-from testbed.acl_cluster import rule, simulate
+from tests.support.acl_cluster import rule, simulate
 
 REGISTER = "PUT /v1/agent/service/register"
 WEB = rule("service_prefix", "web", "write")

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.http.server import message
 from pyconsul_agent.sim.cluster import HTTP_PORT
-from testbed.acl_cluster import rule, simulate
+from tests.support.acl_cluster import rule, simulate
 
 RULES = "".join(
     rule(kind, "", level)

@@ -28,7 +28,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.structs.subscribe import Topic
 from pyconsul_agent.wire import msgpack, netrpc
-from testbed.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
+from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
 
 PLAN = json.loads((FOLDER / "requests.json").read_text())
 """The state and the requests of the recorded matrix, which are the ordinary arguments of most routes."""

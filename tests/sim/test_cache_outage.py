@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from testbed.example_cluster import example
+from tests.support.example_cluster import example
 
 
 @pytest.mark.parametrize("path", ["/v1/health/service/web?cached", "/v1/catalog/service/web?cached"])

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from testbed.acl_cluster import simulate
+from tests.support.acl_cluster import simulate
 
 REGISTER, SIDECAR = "PUT /v1/agent/service/register", "GET /v1/agent/service/web-sidecar-proxy"
 OWN = {"both": "own", "map": {"a": "own"}}

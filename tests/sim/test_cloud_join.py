@@ -4,7 +4,7 @@ import asyncio
 import json
 import sys
 
-from testbed.acl_cluster import simulate
+from tests.support.acl_cluster import simulate
 
 STRING = 'provider=aws tag_key=role tag_value=consul access_key_id=HUSH1 secret_access_key="HUSH2="'
 

@@ -16,7 +16,7 @@ from pyconsul_agent.server.ca import csr as requests
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED, CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN, INTERNAL_INTENTION_UPSTREAMS
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
-from testbed.acl_cluster import ROOT, rule, simulate
+from tests.support.acl_cluster import ROOT, rule, simulate
 
 ON = {"enabled": True}
 HOURLY = {**ON, "ca_config": {"leaf_cert_ttl": "1h"}}

@@ -11,9 +11,9 @@ from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.structs.config_kinds import KINDS
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
-from testbed.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
-from testbed.vault import TOKEN, Vault
 from tests.sim.test_connect_ca import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin, chain
+from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
+from tests.support.vault import TOKEN, Vault
 
 DAY_S = 86400
 NAMES = count()

@@ -11,10 +11,10 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
 from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
 from pyconsul_agent.sim.disk import SimFiles
-from testbed.acl_cluster import USER_ADDRESS, simulate
-from testbed.vault import Mount
 from tests.sim.test_connect_ca import CONFIGURE, ON, ROOTS, active
 from tests.sim.test_connect_intermediates import ON_VAULT, VAULT, path_to, vault_of
+from tests.support.acl_cluster import USER_ADDRESS, simulate
+from tests.support.vault import Mount
 
 APPROLE = VAULT | {"Token": "", "AuthMethod": {"Type": "approle", "Params": {"role_id": "r", "secret_id": "tiger"}}}
 CA_FIELDS = {"key_type": "ec", "key_bits": 256, "ttl": "315360000s", "uri_sans": ["spiffe://company"]}

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.errors import IDTaken
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.disk import SimFiles
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 COPY_IP = "10.0.0.99"
 COPIED_FILES = ("node-id", "serf/local.snapshot", "serf/servers.json")

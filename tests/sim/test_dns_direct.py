@@ -13,8 +13,8 @@ from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.telemetry.registry import Series
 from pyconsul_agent.wire import dns, msgpack
-from testbed.acl_cluster import ROOT, rule
-from testbed.example_cluster import PLACES, example
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.example_cluster import PLACES, example
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 SOME = rule("node_prefix", "", "read") + rule("node", "Big", "deny") + rule("node", "m2", "deny")

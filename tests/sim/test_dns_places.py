@@ -10,10 +10,10 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.plan import Absent, Branch, NodeLookup, ServiceLookup, plan
 from pyconsul_agent.version import DEFAULT, REFERENCE
 from pyconsul_agent.wire import dns
-from testbed.acl_cluster import rule, simulate
 from tests.sim.single import register, send
 from tests.sim.test_cluster import run_example
 from tests.sim.test_dns import DNS_PORT, addresses, ask
+from tests.support.acl_cluster import rule, simulate
 
 FLAGS = {"servers": 1, "ports": {"dns": DNS_PORT}}
 

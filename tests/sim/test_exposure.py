@@ -9,7 +9,7 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckDefinition
-from testbed.acl_cluster import simulate
+from tests.support.acl_cluster import simulate
 
 
 def test_passwords_of_checks_and_watches_are_in_no_answer_and_no_log():

@@ -10,9 +10,9 @@ import pytest
 from pyconsul_agent.env.base import peer_of, serve_streams
 from pyconsul_agent.server.endpoints import txn
 from pyconsul_agent.sim.env import make_env
-from testbed.acl_cluster import rule, simulate
 from tests.sim.single import register, send
 from tests.sim.test_cluster import run_example
+from tests.support.acl_cluster import rule, simulate
 
 TARGET = "10.9.0.1"
 CHECKS = int(os.environ.get("EXTERNAL_CHECKS", "48"))

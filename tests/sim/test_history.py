@@ -10,8 +10,8 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.http import changes as handler
 from pyconsul_agent.server.history import blocks, journal, pages
 from pyconsul_agent.sim.cluster import HTTP_PORT
-from testbed import journal_run
-from testbed.acl_cluster import ROOT, rule, simulate
+from tests.support import journal_run
+from tests.support.acl_cluster import ROOT, rule, simulate
 
 ALL_VALUES = {"kv_prefixes": [""]}
 FOLDER = "/consul/data/raft/history"

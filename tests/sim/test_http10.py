@@ -6,7 +6,7 @@ import tarfile
 
 import pytest
 
-from testbed.example_cluster import WARM, example
+from tests.support.example_cluster import WARM, example
 
 KEEP = b"Connection: Keep-Alive\r\n"
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from testbed.example_cluster import example
+from tests.support.example_cluster import example
 
 RESTORE = b"PUT /v1/snapshot HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n\x1f\x8b\x08\r\n"
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from testbed.acl_cluster import ROOT, simulate
+from tests.support.acl_cluster import ROOT, simulate
 
 FAR = {
     "Node": "far",

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from testbed.acl_cluster import simulate
 from tests.sim.single import send, with_agents
 from tests.sim.test_versions import EACH_VERSION
+from tests.support.acl_cluster import simulate
 
 
 @EACH_VERSION

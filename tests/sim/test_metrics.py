@@ -13,13 +13,13 @@ from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.structs.system import TombstoneRequest
 from pyconsul_agent.telemetry.names import DECLARED, VARYING
 from pyconsul_agent.wire.msgpack import encode
-from testbed.acl_cluster import simulate
-from testbed.certificates import p256_key
-from testbed.identity_provider import jwt, public_pem
-from testbed.memory_net import Recorder
 from tests.sim.test_acl_logins import binding, claims, jwt_method
 from tests.sim.test_cluster import Example
 from tests.sim.test_dns import DNS_PORT, ask
+from tests.support.acl_cluster import simulate
+from tests.support.certificates import p256_key
+from tests.support.identity_provider import jwt, public_pem
+from tests.support.memory_net import Recorder
 
 ADDRESS_PTR = "1.0.9.10.in-addr.arpa."
 INTERVAL_S = 10.5

@@ -15,8 +15,8 @@ from pyconsul_agent.runtime.rpc.session import BATCH_CALLS_MAX
 from pyconsul_agent.server import plain_reads
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.wire import dns, msgpack
-from testbed.acl_cluster import ROOT, rule
-from testbed.example_cluster import PLACES, WARM, example
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.example_cluster import PLACES, WARM, example
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 SOME = rule("key_prefix", "a", "read") + rule("node", "n1", "read") + rule("service", "web", "read")

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 
 from pyconsul_agent.sim.history import Operation
-from testbed.checkers import register
-from testbed.example_cluster import PLACES, example
+from tests.support.checkers import register
+from tests.support.example_cluster import PLACES, example
 
 EVERYWHERE = pytest.mark.parametrize("place", PLACES)
 READS = pytest.mark.parametrize("path", ["/v1/kv/r", "/v1/kv/r?recurse"])

@@ -13,8 +13,8 @@ from pyconsul_agent.server.plain_writes import ServerWrites
 from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.telemetry.registry import Series
-from testbed.acl_cluster import ROOT, rule
-from testbed.example_cluster import WARM, example
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.example_cluster import WARM, example
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 PLAIN = ["a", "a/b.c/", "a" * 31, "a" * 32, "a" * 300, "a+@:,=~", "a?flags=18446744073709551615", "a?dc=dc1&flags=1"]

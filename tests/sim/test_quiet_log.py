@@ -8,7 +8,7 @@ from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.telemetry.sparing import FORGET_S, LimitLog
-from testbed.acl_cluster import ROOT, simulate
+from tests.support.acl_cluster import ROOT, simulate
 
 
 def test_a_client_over_the_connection_limit_is_named_once_with_the_key():

@@ -13,7 +13,7 @@ from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Suffrage
-from testbed.raft_cluster import Cluster, ListMachine, Recorder, configuration, server, small, until
+from tests.support.raft_cluster import Cluster, ListMachine, Recorder, configuration, server, small, until
 
 NUMBERS = (1, 2, 3, 4, 5)
 SUBSETS = [subset for size in NUMBERS for subset in itertools.combinations(NUMBERS, size)]

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from testbed.raft_cluster import simulate, until
+from tests.support.raft_cluster import simulate, until
 
 
 @pytest.mark.parametrize("away_s", [0.3, 30])

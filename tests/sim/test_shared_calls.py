@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from pyconsul_agent.raft.core import Raft
-from testbed.example_cluster import example
+from tests.support.example_cluster import example
 
 AGENTS = pytest.mark.parametrize("place", ["follower", "client before leader", "client before follower"])
 

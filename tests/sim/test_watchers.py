@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from testbed.watching import paths
-from testbed.watching.run import watch_seed
+from tests.support.watching import paths
+from tests.support.watching.run import watch_seed
 
 ROUTES = Path(__file__).parents[2] / "docs" / "reference" / "http.md"
 

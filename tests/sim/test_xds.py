@@ -12,7 +12,7 @@ from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.wire import grpc, xds
 from pyconsul_agent.wire.protobuf import Message, Subs, Text, Texts, bytes_field, number_field
-from testbed.acl_cluster import ROOT, rule, simulate
+from tests.support.acl_cluster import ROOT, rule, simulate
 
 ON = {"connect": {"enabled": True}, "ports": {"grpc": 8502}}
 REGISTER, SIDECAR, PUBLIC = "PUT /v1/agent/service/register", "web-sidecar-proxy", "public_listener:0.0.0.0:21000"

@@ -26,9 +26,9 @@ from scripts.benches.compare.protocols import Operation, generate
 from scripts.benches.compare.stores import Consul, Etcd, Store, ZooKeeper
 from scripts.benches.frame import CONSUL, FIRST_ADDRESS, OURS, Load, count, makes, parser, spread
 from scripts.benches.rounds import alternate, table
-from testbed.processes import AgentProcess
-from testbed.programs import Missing
-from testbed.waiting import wait_for
+from tests.support.processes import AgentProcess
+from tests.support.programs import Missing
+from tests.support.waiting import wait_for
 
 HEADINGS = {OURS: "pyconsul", CONSUL: "Consul"}
 LOADS = {

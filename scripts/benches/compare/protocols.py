@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 from scripts.benches.frame import Busy, Load
-from testbed.processes import HTTP_PORT, AgentProcess
+from tests.support.processes import HTTP_PORT, AgentProcess
 
 CONNECTIONS = 32
 TIMEOUT_S = 10.0

@@ -18,8 +18,8 @@ from scripts.benches.compare.protocols import (
     ZooKeeperConnection,
 )
 from scripts.benches.frame import CONSUL, Make, Server, first_line
-from testbed.processes import AgentProcess
-from testbed.programs import Missing, program
+from tests.support.processes import AgentProcess
+from tests.support.programs import Missing, program
 
 ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")
 

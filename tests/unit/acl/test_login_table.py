@@ -11,7 +11,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.validators import Validators
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLTemplatedPolicyVariables
 from pyconsul_agent.structs.acl_logins import JWTConfig
-from testbed.loops import run_async
+from tests.support.loops import run_async
 
 URL, NOW = "https://provider.test", 1_800_000_000
 KELVIN = r"'ban\u212a'"

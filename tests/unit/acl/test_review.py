@@ -7,7 +7,7 @@ from pyconsul_agent.acl.templates import node_identity, service_identity
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.acl import policies
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY, READ_ONLY_POLICY
-from testbed.acl_cluster import rule, simulate
+from tests.support.acl_cluster import rule, simulate
 
 TWO_LEVELS = 'key "a" { policy = "deny" policy = "write" }'
 

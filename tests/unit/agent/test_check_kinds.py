@@ -23,9 +23,9 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, runs_code, type_of
-from testbed.checks import WebServer, outcome, tools_of
-from testbed.loops import run_async, run_sim
-from testbed.waiting import wait_for
+from tests.support.checks import WebServer, outcome, tools_of
+from tests.support.loops import run_async, run_sim
+from tests.support.waiting import wait_for
 
 TEN = duration(10)
 

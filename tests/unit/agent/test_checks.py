@@ -10,7 +10,7 @@ from pyconsul_agent.agent.checks.status import Thresholds
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType, check_problem, type_of
 from pyconsul_agent.structs.health import HealthCheck
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 TEN = duration(10)
 

@@ -12,8 +12,8 @@ from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
-from testbed.checks import tools_of
-from testbed.loops import run_sim
+from tests.support.checks import tools_of
+from tests.support.loops import run_sim
 
 ENGINE = "10.0.0.2"
 

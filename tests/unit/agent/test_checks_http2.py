@@ -23,7 +23,7 @@ from pyconsul_agent.structs.catalog import NodeService, NodeServiceList
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import IndexedHealthChecks, IndexedNodeServiceList
-from testbed.checks import outcome
+from tests.support.checks import outcome
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 

@@ -9,11 +9,11 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls import AgentTLS, Material, TLSSettings, load_contexts, outside_context
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
-from testbed.addresses import own
-from testbed.certificates import Authority
-from testbed.checks import outcome
-from testbed.loops import run_async, until_clean
-from testbed.memory_files import MemoryFiles
+from tests.support.addresses import own
+from tests.support.certificates import Authority
+from tests.support.checks import outcome
+from tests.support.loops import run_async, until_clean
+from tests.support.memory_files import MemoryFiles
 from tests.unit.agent.test_checks_http2 import OK, grpc_server, message
 
 CA, PUBLIC = Authority("ours"), Authority("public")

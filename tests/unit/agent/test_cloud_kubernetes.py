@@ -13,9 +13,9 @@ from pyconsul_agent.app.parts import make_client
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
-from testbed.certificates import Authority
-from testbed.cloud import APIServer, pod
-from testbed.loops import run_sim
+from tests.support.certificates import Authority
+from tests.support.cloud import APIServer, pod
+from tests.support.loops import run_sim
 
 IN_POD = {"KUBERNETES_SERVICE_HOST": "10.9.0.1", "KUBERNETES_SERVICE_PORT": "443", "HOME": "/home"}
 MANY = [f"10.1.0.{number}" for number in range(250)]

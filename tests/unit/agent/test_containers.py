@@ -16,9 +16,9 @@ from pyconsul_agent.env.docker_engine import DockerEngine
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
-from testbed.docker_engine import container, fake_engine
-from testbed.loops import run_async
-from testbed.raft_cluster import Recorder
+from tests.support.docker_engine import container, fake_engine
+from tests.support.loops import run_async
+from tests.support.raft_cluster import Recorder
 
 
 def described(which="published", **how):

@@ -20,9 +20,9 @@ from pyconsul_agent.errors import NoServers
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
-from testbed.docker_engine import container, fake_engine
-from testbed.loops import run_async
-from testbed.raft_cluster import Recorder
+from tests.support.docker_engine import container, fake_engine
+from tests.support.loops import run_async
+from tests.support.raft_cluster import Recorder
 
 PORTS = {"80/tcp": 8000}
 

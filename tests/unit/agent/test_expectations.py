@@ -13,9 +13,9 @@ from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.checks import CheckType, Expectation
 from pyconsul_agent.wire.expectations import BODY_BYTES_MAX, expectation_problem
 from pyconsul_agent.wire.go.gojson_reader import decode
-from testbed.checks import WebServer, outcome
-from testbed.docker_engine import container
-from testbed.loops import run_sim
+from tests.support.checks import WebServer, outcome
+from tests.support.docker_engine import container
+from tests.support.loops import run_sim
 from tests.unit.app.test_unsupported import options
 
 URL = "http://10.0.0.2/"

@@ -15,8 +15,8 @@ from pyconsul_agent.agent.joining import (
     join_with_own_name,
 )
 from pyconsul_agent.errors import IDTaken, NetError
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 
 class Pool:

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.requests import (
     IndexedNodeServiceList,
     RegisterRequest,
 )
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 from tests.unit.http.bench import SilentLog
 
 INFO = NodeInfo("n1", "id-1", "10.0.0.1", "dc1", {"lan": "10.0.0.1"}, {"a": "b"})

@@ -13,8 +13,8 @@ from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
-from testbed.checks import WebServer, client_of
-from testbed.loops import run_sim
+from tests.support.checks import WebServer, client_of
+from tests.support.loops import run_sim
 
 HERE, THERE, THIRD = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine"

@@ -17,8 +17,8 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 MINUTE = duration(60)
 

@@ -16,7 +16,7 @@ from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import IndexedDirEntries
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 FOLDER = "_rexec/s1/node1/"
 EVENT = Event(id="e1", name="_rexec", payload=b'{"Prefix":"_rexec","Session":"s1"}')

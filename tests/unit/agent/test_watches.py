@@ -17,9 +17,9 @@ from pyconsul_agent.interfaces.http.server.message import JSON, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.watch.plan import Request
-from testbed.loops import run_async, run_sim
-from testbed.processes import is_running
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_async, run_sim
+from tests.support.processes import is_running
+from tests.support.raft_cluster import Recorder
 
 KEY = {"type": "key", "key": "a", "args": ["handler", "x"]}
 OTHER = {"type": "nodes", "args": ["other"]}

@@ -20,10 +20,10 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.proxy import running
 from pyconsul_agent.proxy.config import ProxyConfig, from_registration
 from pyconsul_agent.proxy.running import Proxy
-from testbed.addresses import own
-from testbed.mesh import PATIENCE_S, ScriptedAgent, connected, echoes, eventually, log_into, serving
-from testbed.processes import OURS, ROOT
-from testbed.waiting import wait_for
+from tests.support.addresses import own
+from tests.support.mesh import PATIENCE_S, ScriptedAgent, connected, echoes, eventually, log_into, serving
+from tests.support.processes import OURS, ROOT
+from tests.support.waiting import wait_for
 from tests.unit.cli.test_golden import CLOSED, replay
 
 pytestmark = pytest.mark.consul(connect={"enabled": True})

@@ -16,9 +16,9 @@ from pyconsul_agent.api.connect.routes import LocalService, Upstream
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.proxy.config import Listener, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy
-from testbed.addresses import own
-from testbed.loops import run_async
-from testbed.mesh import PATIENCE_S, ScriptedAgent, connected, echo, echoes, eventually, log_into, serving
+from tests.support.addresses import own
+from tests.support.loops import run_async
+from tests.support.mesh import PATIENCE_S, ScriptedAgent, connected, echo, echoes, eventually, log_into, serving
 
 HOST = own("127.0.228.1")
 PUBLIC, UPSTREAM, CLOSED = (HOST, 21000), (HOST, 9191), (HOST, 1)

@@ -14,8 +14,8 @@ from pyconsul_agent.api.connect import credentials, intentions, watched
 from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.env.pem import certificates, load_pair
-from testbed.loops import run_async
-from testbed.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, eventually, serving, uri_of
+from tests.support.loops import run_async
+from tests.support.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, eventually, serving, uri_of
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 from pyconsul_agent.app.auto_reload import INTERVAL_S, reload_when_changed
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
-from testbed.certificates import DAY, SERVER, Authority
-from testbed.memory_files import MemoryFiles
-from testbed.memory_net import Recorder, run
+from tests.support.certificates import DAY, SERVER, Authority
+from tests.support.memory_files import MemoryFiles
+from tests.support.memory_net import Recorder, run
 from tests.unit.app.test_reload import configured, http
 from tests.unit.app.test_reload import run as run_agent
 

@@ -4,7 +4,7 @@ import tempfile
 
 from pyconsul_agent.app.process import OLDEST_NS, _first, _scratch_parent, _warnings
 from pyconsul_agent.config.options import Options
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 
 
 def test_a_clock_in_the_past_is_named():

@@ -17,7 +17,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 
 IP = "10.0.0.1"
 INTERFACES = [InterfaceAddress("eth0", IP, is_loopback=False, is_default_route=True)]

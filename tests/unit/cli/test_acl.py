@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent.cli.main import COMMANDS, load, main
-from testbed.acl import DEFAULT_DENY, MANAGEMENT
-from testbed.addresses import own
-from testbed.issuer import Issuer
-from testbed.processes import HTTP_PORT, OURS, AgentProcess, words_of
-from testbed.waiting import wait_for
+from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.addresses import own
+from tests.support.issuer import Issuer
+from tests.support.processes import HTTP_PORT, OURS, AgentProcess, words_of
+from tests.support.waiting import wait_for
 from tests.unit.cli.test_commands import ask
 from tests.unit.cli.test_golden import GOLDEN
 

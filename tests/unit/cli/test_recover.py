@@ -14,8 +14,8 @@ from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.server.recovery import recover_if_asked
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server
 from pyconsul_agent.wire import msgpack
-from testbed.loops import run_async
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_async
+from tests.support.raft_cluster import Recorder
 
 IDS = [f"{n}{n}{n}{n}{n}{n}{n}{n}-0000-0000-0000-000000000000" for n in range(1, 8)]
 SEVEN = Configuration(servers=tuple(Server(id=name, address=f"10.0.0.{n}:8300") for n, name in enumerate(IDS, 1)))

@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.certificates import forbidden_names
 from pyconsul_agent.env.pem import certificates
-from testbed.certificates import DAY, Authority, p256_key
+from tests.support.certificates import DAY, Authority, p256_key
 
 CA = Authority(make_key=p256_key)
 TLS = {"ca_file": "ca.pem", "cert_file": "cert.pem", "key_file": "key.pem", "verify_server_hostname": True}

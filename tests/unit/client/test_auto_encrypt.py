@@ -20,8 +20,8 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.connect_ca import CARoot, CASignRequest, IndexedCARoots, IssuedCert, SignedResponse
 from pyconsul_agent.wire import msgpack
-from testbed.certificates import Authority, p256_key
-from testbed.memory_net import run
+from tests.support.certificates import Authority, p256_key
+from tests.support.memory_net import run
 from tests.unit.config.test_tls import INTERFACES
 from tests.unit.runtime.test_rpc_tls import CA, FILES, VERIFIED, leader_of
 

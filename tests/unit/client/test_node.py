@@ -10,8 +10,8 @@ from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.sim.env import make_env
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 KEY = "AQEBAQEBAQEBAQEBAQEBAQ=="
 

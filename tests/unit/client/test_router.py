@@ -17,7 +17,7 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.structs.history import ChangesRequest
 from pyconsul_agent.structs.methods import HISTORY_CHANGES, KVS_APPLY, KVS_GET, STATUS_PING, Empty
 from pyconsul_agent.structs.requests import IndexedDirEntries, KeyRequest, KVSRequest
-from testbed.memory_net import Clock, Recorder, run
+from tests.support.memory_net import Clock, Recorder, run
 
 
 def server(number):

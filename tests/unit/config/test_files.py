@@ -10,7 +10,7 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import FILE_BYTES_MAX, Sources, load
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
-from testbed.loops import run_async
+from tests.support.loops import run_async
 
 
 def read(*paths, format=""):
@@ -107,7 +107,7 @@ def test_http_listens_on_a_unix_socket_of_the_mode_and_owner_asked_for(tmp_path)
     from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
     from pyconsul_agent.interfaces.http.server.routes import RouteTable
     from pyconsul_agent.interfaces.http.server.transport import HTTPServer
-    from testbed.raft_cluster import Recorder
+    from tests.support.raft_cluster import Recorder
 
     path = tmp_path / "http.sock"
 

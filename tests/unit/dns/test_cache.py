@@ -16,8 +16,8 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import PreparedQueryExecuteResponse
 from pyconsul_agent.wire import dns
-from testbed.loops import run_sim
-from testbed.memory_net import Clock, Recorder
+from tests.support.loops import run_sim
+from tests.support.memory_net import Clock, Recorder
 from tests.unit.dns.test_prepared import Asker, Local, StoppedClock, web
 from tests.unit.dns.test_server import Setup
 

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes
 from pyconsul_agent.wire.dns import parse_message, parse_query
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 from tests.unit.dns.test_prepared import StoppedClock
 
 CONFIG = DNSConfig(enable_truncate=True)

@@ -15,7 +15,7 @@ from pyconsul_agent.config.options import NEARBY
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import may_recurse
 from pyconsul_agent.wire import dns
-from testbed.memory_net import run
+from tests.support.memory_net import run
 from tests.unit.dns.test_prepared import Asker, web
 from tests.unit.dns.test_server import CLIENT, RECURSING, recursive
 

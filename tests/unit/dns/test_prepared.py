@@ -20,7 +20,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.wire import dns
-from testbed.memory_net import Recorder
+from tests.support.memory_net import Recorder
 from tests.unit.dns.test_server import REPLAYED
 
 PEER = ("192.0.2.7", 5353)

@@ -19,8 +19,8 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, PreparedQueryExecuteResponse
 from pyconsul_agent.wire import dns
-from testbed.loops import run_sim
-from testbed.memory_net import Clock, Recorder
+from tests.support.loops import run_sim
+from tests.support.memory_net import Clock, Recorder
 
 OWN_PORT = "${a.server}"
 HOST, CLIENT, UPSTREAM, PORT = "10.0.0.1", "10.0.0.2", "10.0.0.9", 8600

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent import Agent, Cluster, Consul, ConsulError, sync
 from pyconsul_agent.embed.faults import Faults, Machine
 from pyconsul_agent.env.real import real_env
-from testbed.certificates import ServerFiles
+from tests.support.certificates import ServerFiles
 
 
 async def health(agent, node):

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent import Agent, Cluster, ConsulError
 from pyconsul_agent.env.loop_thread import TurnableLoop
-from testbed.loops import run_async
+from tests.support.loops import run_async
 
 HOST = "127.21.8.1"
 

@@ -16,7 +16,7 @@ from pyconsul_agent.env.descriptors import TO_ACCEPT, WANTED, has_room
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
-from testbed.loops import run_async
+from tests.support.loops import run_async
 
 LIMIT = 400
 LOCAL = "127.0.0.1"

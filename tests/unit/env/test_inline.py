@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.timeouts import timeout
-from testbed.memory_net import run
+from tests.support.memory_net import run
 
 WHO = contextvars.ContextVar("who", default="nobody")
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.env.notifier import Notifier
-from testbed.memory_net import run
+from tests.support.memory_net import run
 
 
 def test_a_change_between_the_look_and_the_wait_ends_the_wait_at_once():

@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import PrivateFormat
 
 from pyconsul_agent.env.pem import authorities, load_pair, pair
-from testbed.certificates import Authority, ed25519_key, p256_key, private, rsa_key
+from tests.support.certificates import Authority, ed25519_key, p256_key, private, rsa_key
 
 CA = Authority(make_key=p256_key)
 CERTIFICATE, KEY = CA.sign("server.dc1.consul")

@@ -29,7 +29,7 @@ with Agent(enable_script_checks=True, data_dir="data") as agent, Cluster(servers
 
 
 def test_agents_run_without_the_calls_and_addresses_of_linux(tmp_path):
-    environment = {**os.environ, "PYTHONPATH": f"{ROOT}/testbed/not_linux:{ROOT}"}
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}/tests/support/not_linux:{ROOT}"}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120
     )

@@ -17,10 +17,10 @@ from pyconsul_agent.env.failures import dial_failure, listen_failure
 from pyconsul_agent.env.interfaces import default_route_interface
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
-from testbed.addresses import own
-from testbed.loops import run_async
-from testbed.processes import is_running
-from testbed.waiting import wait_for
+from tests.support.addresses import own
+from tests.support.loops import run_async
+from tests.support.processes import is_running
+from tests.support.waiting import wait_for
 
 LOCAL = "127.0.0.1"
 

@@ -12,8 +12,8 @@ from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.resolver import RealResolver
 from pyconsul_agent.errors import DialError, NetError
-from testbed.loops import run_async
-from testbed.waiting import wait_for
+from tests.support.loops import run_async
+from tests.support.waiting import wait_for
 
 both_loops = pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
 

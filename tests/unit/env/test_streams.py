@@ -11,8 +11,8 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.interfaces.ipc.server import IPCServer
 from pyconsul_agent.runtime.gossip.streams import GossipStreams
 from pyconsul_agent.runtime.rpc.server import RPCServer
-from testbed.loops import run_async
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_async
+from tests.support.raft_cluster import Recorder
 
 
 async def listen_streams(env, accepted):

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import timeout, timeout_at
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 
 async def cancelled_and_goes_on():

@@ -20,9 +20,9 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls import CheckTLS, Material, TLSSettings, client_context, outside_context
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.watch.handler import HTTP
-from testbed.certificates import Authority, p256_key
-from testbed.checks import client_of, outcome
-from testbed.loops import run_async
+from tests.support.certificates import Authority, p256_key
+from tests.support.checks import client_of, outcome
+from tests.support.loops import run_async
 
 LOCAL = "127.0.0.1"
 

@@ -10,9 +10,9 @@ from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.pem import load_pair
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls_stream import secure
-from testbed.certificates import Authority
-from testbed.loops import run_async
-from testbed.memory_net import MemoryNet, run
+from tests.support.certificates import Authority
+from tests.support.loops import run_async
+from tests.support.memory_net import MemoryNet, run
 
 CA = Authority()
 BIG = bytes(range(256)) * 12_000

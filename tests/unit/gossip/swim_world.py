@@ -9,7 +9,7 @@ from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.effects import LogLine, OpenStream, SendPacket
 from pyconsul_agent.wire.gossip import NodeState
 from pyconsul_agent.wire.gossip_stream import decode_stream
-from testbed.gossip.delegate import NoDelegate
+from tests.support.gossip.delegate import NoDelegate
 
 LATENCY_S = 0.002
 DIAL_REFUSED_S = 0.001

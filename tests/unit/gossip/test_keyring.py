@@ -23,8 +23,8 @@ from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringRequest, KeyringResponses
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire import msgpack
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 ONE, TWO, THREE = (bytes([number]) * 16 for number in (1, 2, 3))
 

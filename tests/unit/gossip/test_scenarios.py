@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.gossip.script import GossipScript
+from tests.support.gossip.script import GossipScript
 
 FILES = sorted((Path(__file__).resolve().parents[2] / "scenarios" / "gossip").glob("*.txt"))
 

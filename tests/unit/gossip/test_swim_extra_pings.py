@@ -11,8 +11,8 @@ from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import OpenStream, PingComplete
 from pyconsul_agent.swim.timing import OVERLOOKED_CHANCE_MAX, extra_pings, overlooked_chance
 from pyconsul_agent.wire.gossip import Ack, IndirectPing, NodeState, Ping, Suspect
-from testbed.gossip.day import DETECTION_S_MAX, PoolDay
-from testbed.gossip.pool import PoolWorld, lan_without_compression
+from tests.support.gossip.day import DETECTION_S_MAX, PoolDay
+from tests.support.gossip.pool import PoolWorld, lan_without_compression
 from tests.unit.gossip.test_swim_core import Rig
 
 

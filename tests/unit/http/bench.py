@@ -9,7 +9,7 @@ from pyconsul_agent.interfaces.http.server.message import Response, text_respons
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 SERVER = "10.0.0.1"
 

@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
 from pyconsul_agent.env.recent import KEPT_S, Recent
 from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 LARGE = random.Random(1).randbytes(ON_LOOP_BYTES_MAX + 1)
 

@@ -59,7 +59,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.structs.txn import TxnError, TxnResult
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 from tests.unit.http.bench import FakeCaller, SilentLog
 
 UUID = "11234567-89ab-cdef-0123-456789abcdef"

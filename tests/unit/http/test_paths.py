@@ -8,7 +8,7 @@ from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules, clean_path
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 
 
 async def nothing(request):

@@ -9,8 +9,8 @@ import pytest
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.env.tls_stream import secure
-from testbed.certificates import Authority
-from testbed.memory_files import MemoryFiles
+from tests.support.certificates import Authority
+from tests.support.memory_files import MemoryFiles
 from tests.unit.http.bench import SERVER, serve
 
 CA, OTHER = Authority("ours"), Authority("another")

@@ -9,7 +9,7 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Query, Requ
 from pyconsul_agent.interfaces.http.ui_internal import InternalUI
 from pyconsul_agent.structs.diagnosis import Diagnosis
 from pyconsul_agent.structs.requests import IndexedNodesWithGateways
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 from tests.unit.http.bench import FakeCaller
 
 

@@ -9,7 +9,7 @@ import pytest
 from conformance.clients import __main__ as clients
 from conformance.clients import installs
 from conformance.clients.installs import HERE
-from testbed.programs import Missing
+from tests.support.programs import Missing
 
 
 @pytest.mark.parametrize("name", ["py-consul", "python-consul", "ansible"])

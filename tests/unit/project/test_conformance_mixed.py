@@ -12,8 +12,8 @@ from conformance.http.compare import Observed
 from conformance.mixed import api as mixed_api
 from conformance.mixed import client as mixed_client
 from conformance.mixed import dns as mixed_dns
-from testbed.addresses import NETS_APART, claimed_net
-from testbed.processes import LAN_PORT
+from tests.support.addresses import NETS_APART, claimed_net
+from tests.support.processes import LAN_PORT
 
 ROUTES = (
     "/v1/acl/bootstrap", "/v1/acl/policies", "/v1/acl/tokens", "/v1/acl/roles", "/v1/agent/self", "/v1/agent/host",

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from conformance.example.backend import IMAGE_CONFIG
-from testbed.cloud import web_server
-from testbed.docker_engine import fake_engine
-from testbed.loops import run_async
+from tests.support.cloud import web_server
+from tests.support.docker_engine import fake_engine
+from tests.support.loops import run_async
 
 ROOT = Path(__file__).resolve().parents[3]
 

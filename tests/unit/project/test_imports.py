@@ -271,7 +271,7 @@ def test_every_package_is_in_the_table():
 
 # --- circles --------------------------------------------------------------------------------------------------
 
-TOPS = ("pyconsul_agent", "testbed", "conformance", "scripts", "tests")
+TOPS = ("pyconsul_agent", "conformance", "scripts", "tests")
 
 
 def sources():
@@ -320,7 +320,7 @@ def circles(graph):
 def test_modules_do_not_import_one_another_in_circles():
     files = dict(sources())
     known = set(files)
-    assert {"testbed.processes", "scripts.cluster", "pyconsul_agent"} <= known
+    assert {"tests.support.processes", "scripts.cluster", "pyconsul_agent"} <= known
     graph = {name: set(loaded_by(tree_of(path), known, later=False)) for name, path in files.items()}
     assert circles(graph) == {}
 
@@ -328,12 +328,16 @@ def test_modules_do_not_import_one_another_in_circles():
 def test_tests_programs_and_scripts_do_not_import_one_another_in_circles():
     files = dict(sources())
     known = set(files)
-    graph = {top: set() for top in TOPS}
+
+    def part(module):
+        return "support" if module.startswith("tests.support") else module.partition(".")[0]
+
+    graph = {top: set() for top in (*TOPS, "support")}
     for name, path in files.items():
         imported = loaded_by(tree_of(path), known, later=True)
-        graph[name.partition(".")[0]] |= {module.partition(".")[0] for module in imported}
+        graph[part(name)] |= {part(module) for module in imported}
     assert circles(graph) == {}
-    assert graph["testbed"] <= {"testbed", "pyconsul_agent"}
+    assert graph["support"] <= {"support", "pyconsul_agent"}
 
 
 def test_the_package_has_no_circle_even_with_imports_in_functions_and_for_types():

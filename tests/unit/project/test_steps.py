@@ -12,8 +12,8 @@ import pytest
 
 from scripts import steps
 from scripts.steps import STEPS, Step
-from testbed import downloads
-from testbed.environments import environment
+from tests.support import downloads
+from tests.support.environments import environment
 
 ROOT = Path(__file__).resolve().parents[3]
 COMMANDS = sorted({command for step in STEPS for form in steps.LIMITS_S if (command := step.command(form))})

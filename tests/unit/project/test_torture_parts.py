@@ -15,8 +15,8 @@ from scripts.torturing.disks import Disks
 from scripts.torturing.faults import DECK, draw
 from scripts.torturing.finish import missing
 from scripts.torturing.record import Generation, Recorder, line, read_lines
-from testbed.checkers import holders, real_time, register, watched
 from tests.recorded_history import recorded
+from tests.support.checkers import holders, real_time, register, watched
 
 
 def operation(f, begin, end, **more):

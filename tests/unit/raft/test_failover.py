@@ -10,8 +10,8 @@ from pyconsul_agent.errors import DialError, DialRefused
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import Request
 from pyconsul_agent.structs.raft import RequestVoteRequest
-from testbed.loops import run_sim
-from testbed.raft_cluster import simulate
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import simulate
 from tests.unit.runtime.test_raft_peers import LEADER, Dying, Events, peers_of
 
 

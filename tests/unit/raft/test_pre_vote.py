@@ -21,8 +21,8 @@ from pyconsul_agent.structs.raft import (
     TimeoutNowRequest,
 )
 from pyconsul_agent.wire.raft import ReplyDecoder, RequestDecoder, encode_reply, encode_request
-from testbed.loops import run_sim
-from testbed.raft_script import Script
+from tests.support.loops import run_sim
+from tests.support.raft_script import Script
 from tests.unit.raft.test_core import CONFIG, One, append, vote
 from tests.unit.runtime.test_raft_peers import LEADER, Events, Writer, peers_of
 

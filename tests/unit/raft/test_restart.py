@@ -9,8 +9,8 @@ from pyconsul_agent.raft.types import Role
 from pyconsul_agent.runtime.raft import apply as raft_apply
 from pyconsul_agent.runtime.raft.apply import Applier
 from pyconsul_agent.structs.raft import EntryType, LogEntry, SnapshotMeta
-from testbed.loops import run_async
-from testbed.raft_cluster import ListMachine, simulate, small, until
+from tests.support.loops import run_async
+from tests.support.raft_cluster import ListMachine, simulate, small, until
 
 RESTORE_S = 20.0
 

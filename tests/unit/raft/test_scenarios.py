@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.raft_script import Script
+from tests.support.raft_script import Script
 
 FILES = sorted((Path(__file__).resolve().parents[2] / "scenarios" / "raft").glob("*.txt"))
 

@@ -22,7 +22,7 @@ from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, MemberStatus, UserEvent
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.serf import Query, encode
-from testbed.memory_net import run as run_virtual
+from tests.support.memory_net import run as run_virtual
 
 
 class Recorder:

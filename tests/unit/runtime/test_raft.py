@@ -24,8 +24,8 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import InstallSnapshotRequest, SnapshotMeta, Suffrage, TimeoutNowRequest
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.raft import ReplyDecoder, encode_request
-from testbed.loops import run_async, run_sim
-from testbed.raft_cluster import ListMachine, Member, Recorder, configuration, simulate, small, until
+from tests.support.loops import run_async, run_sim
+from tests.support.raft_cluster import ListMachine, Member, Recorder, configuration, simulate, small, until
 
 
 def test_three_servers_elect_one_and_replicate():

@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.raft.log_mark import SIZE, Mark, Reached
 from pyconsul_agent.runtime.raft.storage import MARK_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 
 CONFIGURATION = Configuration(servers=(Server(id="a", address="10.0.0.1:8300"),))
 META = SnapshotMeta(index=5, term=2, configuration=CONFIGURATION, configuration_index=1)

@@ -19,8 +19,8 @@ from pyconsul_agent.structs.raft import (
     TimeoutNowRequest,
 )
 from pyconsul_agent.wire.raft import encode_reply
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 LEADER = Server(id="n1", address="10.0.0.1:8300")
 

@@ -14,9 +14,9 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import Configuration, Server
-from testbed.addresses import own
-from testbed.loops import run_async
-from testbed.raft_cluster import ListMachine, Recorder, resolve, until
+from tests.support.addresses import own
+from tests.support.loops import run_async
+from tests.support.raft_cluster import ListMachine, Recorder, resolve, until
 
 HOST = own("127.0.2.71")
 """Here no other program takes the port of a node while that is down."""

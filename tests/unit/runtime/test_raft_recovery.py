@@ -24,8 +24,8 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta, Suffrage
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire.msgpack import encode
-from testbed.loops import run_async, run_sim
-from testbed.raft_cluster import ListMachine, Recorder
+from tests.support.loops import run_async, run_sim
+from tests.support.raft_cluster import ListMachine, Recorder
 
 ONE = Configuration(servers=(Server(id="a", address="10.0.0.1:8300"),))
 

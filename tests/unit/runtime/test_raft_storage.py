@@ -26,7 +26,7 @@ from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Serv
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.raft import encode_peers
 from pyconsul_agent.wire.snapshot import Checksums, crc64, encode_meta
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 
 CONFIGURATION = Configuration(servers=(Server(id="a", address="10.0.0.1:8300"),))
 META = SnapshotMeta(index=5, term=2, configuration=CONFIGURATION, configuration_index=1)
@@ -392,7 +392,7 @@ WRITER = """
 import asyncio, sys
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.raft.types import HardState
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 from tests.unit.runtime.test_raft_storage import entry, on_this_thread
 
 async def main():

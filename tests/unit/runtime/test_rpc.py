@@ -12,7 +12,7 @@ from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.yamux_frames import HEADER
-from testbed.memory_net import run
+from tests.support.memory_net import run
 
 SERVER = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
 

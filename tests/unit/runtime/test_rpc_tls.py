@@ -21,9 +21,9 @@ from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
-from testbed.certificates import DAY, SERVER, Authority
-from testbed.memory_files import MemoryFiles
-from testbed.memory_net import run
+from tests.support.certificates import DAY, SERVER, Authority
+from tests.support.memory_files import MemoryFiles
+from tests.support.memory_net import run
 
 AT = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
 CA, OTHER = Authority("ours"), Authority("another")

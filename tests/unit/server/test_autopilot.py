@@ -29,7 +29,7 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.wire.go import gojson
-from testbed.memory_net import Clock, Recorder, run
+from tests.support.memory_net import Clock, Recorder, run
 
 ALIVE, FAILED, LEFT, LEAVING = MemberStatus.ALIVE, MemberStatus.FAILED, MemberStatus.LEFT, MemberStatus.LEAVING
 LEADER = LeaderPosition("a", term=3, index=1000)

@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.server.bootstrap import Bootstrapper
 from pyconsul_agent.structs.member import Member, MemberStatus
-from testbed.memory_net import Recorder, run
+from tests.support.memory_net import Recorder, run
 
 
 class Raft:

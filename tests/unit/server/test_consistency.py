@@ -19,7 +19,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, KVS_LIST, OPERATOR_SERVER_HEALTH, TXN_READ
 from pyconsul_agent.structs.requests import DCSpecificRequest, KeyRequest, TxnReadRequest
-from testbed.memory_net import run
+from tests.support.memory_net import run
 
 
 class Leadership:

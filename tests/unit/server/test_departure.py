@@ -8,8 +8,8 @@ import pytest
 from pyconsul_agent.errors import LeadershipLost, NoSuccessor, NotLeader, RaftError
 from pyconsul_agent.server.departure import REMOVAL_GRACE_S, Departure
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 DRAIN_S = 2.0
 

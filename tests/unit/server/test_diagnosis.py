@@ -10,7 +10,7 @@ from pyconsul_agent.server.diagnosis import Facts, LeaderWatch, diagnose
 from pyconsul_agent.structs.diagnosis import DiagnosedServer
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
-from testbed.memory_net import Clock, Recorder, run
+from tests.support.memory_net import Clock, Recorder, run
 
 ALIVE, FAILED = MemberStatus.ALIVE, MemberStatus.FAILED
 

@@ -32,7 +32,7 @@ from pyconsul_agent.structs.requests import (
     SessionSpecificRequest,
 )
 from pyconsul_agent.wire import msgpack
-from testbed.memory_net import run
+from tests.support.memory_net import run
 
 PEER = ("127.0.0.2", 40000)
 

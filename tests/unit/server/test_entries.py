@@ -14,7 +14,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, SourceIntention
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.wire import msgpack
-from testbed.memory_net import Recorder, run
+from tests.support.memory_net import Recorder, run
 
 
 def web(protocol):

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.federation import (
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.wire import msgpack
-from testbed.memory_net import Clock, Recorder, run
+from tests.support.memory_net import Clock, Recorder, run
 
 
 class Leadership:

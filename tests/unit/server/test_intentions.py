@@ -14,7 +14,7 @@ from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.structs.raft import EntryType, LogEntry
-from testbed.memory_net import Recorder, run
+from tests.support.memory_net import Recorder, run
 
 
 def row(number, source, destination, **more):

@@ -33,7 +33,7 @@ from pyconsul_agent.structs.requests import (
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.txn import TxnKVOp, TxnNodeOp, TxnOp
 from pyconsul_agent.wire import msgpack
-from testbed.memory_net import Recorder, run
+from tests.support.memory_net import Recorder, run
 
 
 class Proposer:

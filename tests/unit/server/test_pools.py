@@ -7,8 +7,8 @@ from pyconsul_agent.serf.consul import ServerTags, server_tags
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.pools import FLOOD_INTERVAL_S, FLOOD_JOINS_MAX, PoolWatcher
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
-from testbed.loops import run_sim
-from testbed.raft_cluster import Recorder
+from tests.support.loops import run_sim
+from tests.support.raft_cluster import Recorder
 
 
 def server(number, port=8302):

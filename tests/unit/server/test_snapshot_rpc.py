@@ -19,8 +19,8 @@ from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import RESTORE, SAVE, ArchiveStream, SnapshotAnswer, nothing
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.snapshot import write_archive
-from testbed.formats import read_archive
-from testbed.memory_net import Recorder, run
+from tests.support.formats import read_archive
+from tests.support.memory_net import Recorder, run
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "rpc" / "snapshot-rpc.json"
 RECORDED = {one["name"]: one for one in json.loads(VECTORS.read_text())["conversations"]}

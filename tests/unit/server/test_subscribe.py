@@ -35,7 +35,7 @@ from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
 from pyconsul_agent.wire.grpc import GRPCError, MessageCutter, NotOffered, Status, encode_message
 from pyconsul_agent.wire.subscribe import CLOSED, EVENT, PATH, REQUEST
-from testbed.memory_net import Clock, MemoryNet, Recorder, run
+from tests.support.memory_net import Clock, MemoryNet, Recorder, run
 
 SERVER = ServerAddress("s1", "127.0.0.1", 8300, "dc1")
 HEALTH, CONNECT = Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT

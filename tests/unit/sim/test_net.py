@@ -11,7 +11,7 @@ from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 from pyconsul_agent.sim.listener import BACKLOG_MAX
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.stream import WINDOW_BYTES
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 

@@ -4,11 +4,11 @@ import pytest
 
 from pyconsul_agent.serf.config import INTENTS_MAX
 from pyconsul_agent.structs.member import MemberStatus
-from testbed.gossip import measure as pool_measure
-from testbed.gossip.day import PoolDay
-from testbed.gossip.faults import run_faults
-from testbed.gossip.fuzz import FuzzReport, GossipFuzzer
-from testbed.gossip.pool import PoolWorld, lan_without_compression
+from tests.support.gossip import measure as pool_measure
+from tests.support.gossip.day import PoolDay
+from tests.support.gossip.faults import run_faults
+from tests.support.gossip.fuzz import FuzzReport, GossipFuzzer
+from tests.support.gossip.pool import PoolWorld, lan_without_compression
 
 
 def test_a_join_and_a_death_are_known_by_a_pool_of_a_hundred_in_time():

@@ -8,7 +8,7 @@ from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.errors import DialRefused, NetError
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.process import ProcessKilled
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 A, B = "10.0.0.1", "10.0.0.2"
 SEEDS = range(6)

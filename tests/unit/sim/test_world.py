@@ -10,7 +10,7 @@ import pytest
 from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.world import UnhandledErrors, World
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 
 async def echo_main(env):

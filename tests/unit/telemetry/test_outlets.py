@@ -15,7 +15,7 @@ from pyconsul_agent.telemetry.meters import LOOKUPS_MAX, HTTPMeter, RPCMeter, co
 from pyconsul_agent.telemetry.names import DECLARED
 from pyconsul_agent.telemetry.outlets import QUEUE_MAX, Outlet, dogstatsd_line, statsd_line
 from pyconsul_agent.telemetry.registry import INTERVALS_KEPT, Registry
-from testbed.raft_cluster import Recorder
+from tests.support.raft_cluster import Recorder
 
 HERE, SINK = "10.0.0.1", "10.0.0.2"
 S = 1_000_000_000

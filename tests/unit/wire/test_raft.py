@@ -18,7 +18,7 @@ from pyconsul_agent.structs.raft import (
     Suffrage,
 )
 from pyconsul_agent.wire import msgpack, raft
-from testbed.formats import decode_entries
+from tests.support.formats import decode_entries
 
 TRANSPORT = load(DEFAULT_FOLDER / "raft", "transport")
 

@@ -14,7 +14,7 @@ from conformance.vectors.check_raft import members_of
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire import snapshot
-from testbed.formats import read_archive
+from tests.support.formats import read_archive
 
 META = SnapshotMeta(
     id="2-9-1",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, MemberStatus
-from testbed.gossip.pool import PoolAgent, PoolWorld, lan_without_compression
+from tests.support.gossip.pool import PoolAgent, PoolWorld, lan_without_compression
 
 AFTER_STALL_S = 10.0
 """Who comes out of a stall counts as healthy again after so long: the word of its death may still be on its way."""

@@ -14,7 +14,7 @@ from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.wire.netrpc import FirstByte
-from testbed.loops import run_sim
+from tests.support.loops import run_sim
 
 PORT = 8300
 

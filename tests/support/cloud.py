@@ -7,7 +7,7 @@ import os
 import threading
 from urllib.parse import parse_qsl, urlsplit
 
-from testbed.identity_provider import Provider
+from tests.support.identity_provider import Provider
 
 
 def pod(ip, *, phase="Running", ready="True", port=None, ports=(), host_ip="192.168.0.1"):

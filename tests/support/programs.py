@@ -11,9 +11,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from testbed.downloads import run_download
+from tests.support.downloads import run_download
 
-SCRIPT = Path(__file__).resolve().parents[1] / "scripts" / "real-consul"
+SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "real-consul"
 DOWNLOAD_TIMEOUT_S = 300
 
 

@@ -31,7 +31,7 @@ from pyconsul_agent.structs.raft import (
     SnapshotMeta,
     Suffrage,
 )
-from testbed.script import play
+from tests.support.script import play
 
 ROUNDS_MAX = 1000
 

@@ -21,9 +21,9 @@ from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
 from pyconsul_agent.sim.loop import SimError
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.world import World
-from testbed.acl import MANAGEMENT
-from testbed.watching import paths
-from testbed.watching.writes import READER, Write, Writes
+from tests.support.acl import MANAGEMENT
+from tests.support.watching import paths
+from tests.support.watching.writes import READER, Write, Writes
 
 ROUNDS = 12
 CONTENDERS = 6

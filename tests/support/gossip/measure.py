@@ -25,7 +25,7 @@ from pyconsul_agent.wire.gossip import Address, Alive, NodeState, Suspect, addre
 from pyconsul_agent.wire.gossip_packet import add_crc, open_packet_body, pack_compounds
 from pyconsul_agent.wire.serf import JoinIntent, encode, encode_coordinate, encode_tags
 from pyconsul_agent.wire.serf_snapshot import SnapshotState
-from testbed.gossip.pool import DATACENTER, PoolAgent, PoolWorld, lan_without_compression
+from tests.support.gossip.pool import DATACENTER, PoolAgent, PoolWorld, lan_without_compression
 
 GOSSIP_ROUND_S = LAN.gossip_interval_s
 JOIN_ROUNDS_MAX = 6

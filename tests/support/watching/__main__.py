@@ -1,4 +1,4 @@
-"""`python -m testbed.watching FIRST [LAST]`: seeds of I13 on all processors. One seed alone prints the agents' logs.
+"""`python -m tests.support.watching FIRST [LAST]`: seeds of I13 on all processors. One alone prints the agents' logs.
 
 A path whose answer never changed was not tested, and fails a run of many seeds.
 """
@@ -9,8 +9,8 @@ import multiprocessing
 import sys
 from collections import Counter
 
-from testbed.watching import paths
-from testbed.watching.run import outcome, watch_seed
+from tests.support.watching import paths
+from tests.support.watching.run import outcome, watch_seed
 
 MANY_SEEDS = 50
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind
 from pyconsul_agent.wire.gossip import NodeState
-from testbed.gossip.pool import PoolAgent, PoolWorld, lan_without_compression
+from tests.support.gossip.pool import PoolAgent, PoolWorld, lan_without_compression
 
 FAULTS_S = (60.0, 150.0)
 PAUSE_S = (0.5, 10.0)

@@ -1,6 +1,6 @@
 """One seed of the journal of changes: writers of every kind, readers at every agent, faults, restores and compaction.
 
-    python -m testbed.journal_run FIRST [LAST]
+    python -m tests.support.journal_run FIRST [LAST]
 
 Restores take writes back, which the checkers of `sim.run` forbid; so this is a run of its own.
 """
@@ -24,7 +24,7 @@ from pyconsul_agent.sim.faults import FaultDriver, FaultOptions, schedule
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
 from pyconsul_agent.sim.world import World
-from testbed.checkers.changes import Replica, States
+from tests.support.checkers.changes import Replica, States
 
 FAULTS = (("kill", 4), ("power", 4), ("power_all", 2), ("stop", 1), ("isolate", 3), ("halves", 2), ("wall", 1))
 SPAN_S = 15.0

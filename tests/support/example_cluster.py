@@ -9,7 +9,7 @@ from pyconsul_agent.server import plain_reads
 from pyconsul_agent.server.catalog_rows import CatalogRows
 from pyconsul_agent.sim.certificates import secure
 from pyconsul_agent.sim.http_client import parse
-from testbed.acl_cluster import API, DNS_PORT, simulate
+from tests.support.acl_cluster import API, DNS_PORT, simulate
 
 WARM = 5
 """So often a request is sent until the fast path knows it."""

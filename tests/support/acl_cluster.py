@@ -8,7 +8,7 @@ from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import request
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.wire import dns
-from testbed.acl import MANAGEMENT
+from tests.support.acl import MANAGEMENT
 
 ROOT = MANAGEMENT
 """The secret of the management token."""

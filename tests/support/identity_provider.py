@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, utils
 
 from pyconsul_agent.env.base import stream_protocol
 from pyconsul_agent.env.pem import certificates, load_pair
-from testbed.certificates import Authority
+from tests.support.certificates import Authority
 
 HANGS = object()
 """A page that is never answered."""

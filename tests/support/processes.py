@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 OURS = (sys.executable, "-m", "pyconsul_agent")
 HTTP_PORT, DNS_PORT, LAN_PORT, SERVER_PORT = 8500, 8600, 8301, 8300
 HTTP_TIMEOUT_S = 20.0

@@ -6,7 +6,7 @@ import time
 
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from testbed.identity_provider import jwt, public_pem
+from tests.support.identity_provider import jwt, public_pem
 
 VALID_S = 3600
 

@@ -42,7 +42,7 @@ from pyconsul_agent.wire.gossip import (
 )
 from pyconsul_agent.wire.gossip_packet import open_packet_body
 from pyconsul_agent.wire.gossip_stream import decode_stream
-from testbed.script import play
+from tests.support.script import play
 
 START_S = 1000.0
 TERSE = replace(LAN, introduction_steps=0)

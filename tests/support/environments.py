@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from testbed.downloads import run_download
+from tests.support.downloads import run_download
 
 VERSIONS = ("3.14", "3.13", "3.12")
 HIDDEN = (Path.home() / ".pyenv" / "versions", Path("/opt/python"))
