@@ -70,7 +70,11 @@ class Node:
         """Whether the agent's start of this life has ended well."""
         self._stop, self._leave = asyncio.Event(), asyncio.Event()
         self.host: SimHost = host or cluster.world.network.add_host(ip, name=name)
-        self.process: SimProcess = cluster.world.process(self.host, self._main, name=name, start=False)
+        self.environ: dict[str, str] = {}
+        """Its environment variables, from the next start on."""
+        self.process: SimProcess = cluster.world.process(
+            self.host, self._main, name=name, environ=self.environ, start=False
+        )
 
     def __repr__(self) -> str:
         return self.name

@@ -110,15 +110,21 @@ def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypa
     async def scenario(site):
         tokens = [await site.api.token(SOME)] * 5 + ["", "unknown"] if secured else [""]
         await fill(site)
-        node = site.place(place)
-        server, config, codes = node.agent._dns, node.agent._dns._config, Counter()
-        for settings in SETTINGS * 2:
-            server.reload(replace(config, token=draw.choice(tokens), **settings))
-            for data in {each[2:]: each for each in (any_question(draw, name) for name in NAMES)}.values():
-                with site.general_path(node):
-                    wanted = await ask(node, data)
-                assert await ask(node, data) == wanted, (data, settings)
-                codes[wanted and wanted[3] & 15] += 1
+        rounds = [
+            (draw.choice(tokens), settings, {each[2:]: each for each in (any_question(draw, name) for name in NAMES)})
+            for settings in SETTINGS * 2
+        ]
+        wanted = {}
+        for shortcuts in (False, True):
+            await site.restart(shortcuts=shortcuts)
+            node = site.place(place)
+            server, config = node.agent._dns, node.agent._dns._config
+            for number, (token, settings, questions) in enumerate(rounds):
+                server.reload(replace(config, token=token, **settings))
+                for data in questions.values():
+                    reply = await ask(node, data)
+                    assert reply == wanted.setdefault((number, data), reply), (data, settings)
+        codes = Counter(reply and reply[3] & 15 for reply in wanted.values())
         assert codes[dns.NOERROR] > 100 and codes[dns.NXDOMAIN] > 50
 
     example(scenario, **(SECURED if secured else {}))
@@ -127,17 +133,20 @@ def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypa
 @pytest.mark.parametrize("place", PLACES)
 def test_usual_questions_are_answered_without_the_handlers_and_counted_alike(place, counted):
     async def scenario(site):
-        node = site.place(place)
-        await ask(node, question("n2.node.consul."))
+        wanted = {}
+        await site.restart(shortcuts=False)
         for name in ("n1.node", "none.node", "web.service", "v9.web.service", "nothing"):
             counted.clear()
-            with site.general_path(node):
-                await ask(node, question(f"{name}.consul."))
-            wanted = dict(counted)
+            await ask(site.place(place), question(f"{name}.consul."))
+            wanted[name] = dict(counted)
+        await site.restart(shortcuts=True)
+        node = site.place(place)
+        await ask(node, question("n2.node.consul."))
+        for name, counts in wanted.items():
             counted.clear()
             with patch.object(Lookups, "_rows", None), patch.object(Lookups, "_chase", None):
                 assert await ask(node, question(f"{name}.consul."))
-            assert wanted and counted == wanted
+            assert counts and counted == counts
 
     example(scenario)
 
@@ -194,7 +203,7 @@ def test_the_first_call_for_a_node_gets_the_bytes_of_the_endpoint(secured):
 
 def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_that():
     async def scenario(site):
-        draw, read, answered = random.Random(1), 0, 0
+        draw, read, answered = random.Random(1), 0, []
         for _ in range(10_000):
             damaged = bytearray(any_question(draw, draw.choice(["n1.node", draw.choice(NAMES)])))
             at = draw.randrange(len(damaged) + 1)
@@ -204,10 +213,11 @@ def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_th
                 assert query == dns.parse_query(data)
                 read += 1
             if (reply := site.leader.agent._dns._plain.own_address(data)) is not None:
-                with site.general_path(site.leader):
-                    assert reply == await ask(site.leader, data)
-                answered += 1
-        assert read > 500 and answered > 100
+                answered.append((data, reply))
+        assert read > 500 and len(answered) > 100
+        await site.restart(shortcuts=False)
+        for data, reply in answered:
+            assert reply == await ask(site.leader, data)
 
     example(scenario)
 

@@ -1,6 +1,7 @@
 """The fast path of reads (`agent.plain_reads`) in whole agents: the general path's answers."""
 
 import asyncio
+import itertools
 import json
 import random
 from collections import Counter
@@ -82,7 +83,7 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
         session = await site.api.ok("PUT /v1/session/create", {})
         await site.api.ok(f"PUT /v1/kv/a/locked?acquire={session['ID']}", "held")
         tokens = [ROOT, *[await site.api.token(SOME)] * 2] if secured else []
-        await asyncio.sleep(1)
+        await site.restart(shortcuts=False)
         node = site.place(place)
         routes = [each.pattern for each in node.agent._pipeline._table.routes if each.state in ("kv", "catalog")]
         usual = [each + NAMES.get(each, "web") * each.endswith("/") + how for each in routes for how in ("", "?stale")]
@@ -90,18 +91,19 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
         usual.append("/v1/health/service/web?stale=&wait=60000ms")
         if place != "leader":
             usual.append("/v1/kv/a?consistent")
-        line = await site.line(node)
         with_tokens = [f"{name} {token}\r\n" for name, token in zip(TOKEN_HEADERS, tokens, strict=False)]
-        for headers in with_tokens or ["", "Accept-Encoding: gzip\r\n"]:
-            for path in (*usual, *UNUSUAL):
-                with site.general_path(node):
-                    wanted = shown(await (await site.line(node)).get(path, headers + "Connection: close\r\n"))
-                tasks = []
-                for _ in range(WARM):
-                    counts.clear()
-                    assert shown(await line.get(path, headers)) == wanted, (path, headers)
-                    tasks.append(counts["tasks"])
-                assert path not in usual or 0 in tasks, path
+        asked = list(itertools.product(with_tokens or ["", "Accept-Encoding: gzip\r\n"], (*usual, *UNUSUAL)))
+        line = await site.line(node)
+        wanted = {(headers, path): shown(await line.get(path, headers)) for headers, path in asked}
+        await site.restart(shortcuts=True)
+        line = await site.line(site.place(place))
+        for headers, path in asked:
+            tasks = []
+            for _ in range(WARM):
+                counts.clear()
+                assert shown(await line.get(path, headers)) == wanted[headers, path], (path, headers)
+                tasks.append(counts["tasks"])
+            assert path not in usual or 0 in tasks, path
 
     flags = {"acl": ACLS, "tls": True, "present_version": "1.16.4"} if secured else {}
     example(scenario, http_config={"response_headers": {"X-Share": "100%d"}}, **flags)
@@ -149,19 +151,22 @@ def test_dns_answers_as_the_general_path_does_and_follows_the_catalog(place, sta
     def records(reply):
         return reply.flags, set(reply.answers), [each.type for each in reply.authority], set(reply.additional)
 
+    async def answers(site, api, status):
+        await site.register(2, status)
+        await asyncio.sleep(1)
+        names = ("WEB.service", "n1.node", "none.service", "alias.service", "web.service.dc9")
+        asked = [question(f"{name}.consul.", kind) for name in names for kind in (dns.A, dns.SRV, dns.AAAA)]
+        return [[records(await api.resolve(each)) for _ in range(3)] for each in asked]
+
     async def scenario(site):
         await site.register(1, name="alias", address="n2.node.consul")
-        node = site.place(place)
-        api = site.at(node)
+        await site.restart(shortcuts=False)
+        api = site.at(site.place(place))
+        wanted = {status: await answers(site, api, status) for status in ("passing", "critical")}
+        await site.restart(shortcuts=True)
+        api = site.at(site.place(place))
         for status, healthy in (("passing", 2), ("critical", 1)):
-            await site.register(2, status)
-            await asyncio.sleep(1)
-            for name in ("WEB.service", "n1.node", "none.service", "alias.service", "web.service.dc9"):
-                for kind in (dns.A, dns.SRV, dns.AAAA):
-                    with site.general_path(node):
-                        wanted = records(await api.resolve(question(f"{name}.consul.", kind)))
-                    for _ in range(3):
-                        assert records(await api.resolve(question(f"{name}.consul.", kind))) == wanted
+            assert await answers(site, api, status) == wanted[status]
             counts.clear()
             orders = {tuple((await api.resolve(question("web.service.consul."))).answers) for _ in range(20)}
             assert len(orders) == healthy and counts["tasks"] < 10
@@ -243,9 +248,11 @@ def test_a_read_that_closes_its_connection_gets_the_same_bytes_and_is_the_last(p
             assert await line.reader.read() == b""
             return shown(answer), answer.headers["connection"]
 
+        await site.restart(shortcuts=False)
         node = site.place(place)
-        with site.general_path(node):
-            wanted = await closing()
+        wanted = await closing()
+        await site.restart(shortcuts=True)
+        node = site.place(place)
         for _ in range(2 * WARM):
             counts.clear()
             assert await closing() == wanted

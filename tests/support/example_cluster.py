@@ -1,12 +1,9 @@
 """Three simulated servers and a client agent with a little data, asked over kept connections."""
 
 import asyncio
-import contextlib
-from unittest.mock import patch
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.server import plain_reads
-from pyconsul_agent.server.catalog_rows import CatalogRows
+from pyconsul_agent.env.shortcuts import VARIABLE
 from pyconsul_agent.sim.certificates import secure
 from pyconsul_agent.sim.http_client import parse
 from tests.support.acl_cluster import API, DNS_PORT, simulate
@@ -45,12 +42,7 @@ class Example:
         cluster.add_example(ports={"dns": DNS_PORT}, performance={"raft_multiplier": 1}, **flags)
         if tls:
             secure(cluster)
-        cluster.start(between_s=0.1)
-        self.leader = await cluster.ready()
-        await asyncio.sleep(5)
-        self.follower = next(node for node in cluster.servers if node is not self.leader)
-        self.client = cluster.nodes["client1"]
-        self.api = self.at(self.leader)
+        await self._run()
         await self.api.ok("PUT /v1/kv/a?flags=18446744073709551615", "1")
         for number in (1, 2):
             await self.register(number)
@@ -78,15 +70,22 @@ class Example:
     async def line(self, node):
         return Line(*await open_stream(self.site.env.net, node.ip, 8500))
 
-    @contextlib.contextmanager
-    def general_path(self, node):
-        with (
-            patch.object(plain_reads, "METHODS", {}),
-            patch.object(CatalogRows, "_rights_of", lambda *_: None),
-            patch.object(node.agent._dns, "_plain", None),
-            patch.object(node.agent._dns, "_prepared", None),
-        ):
-            yield
+    async def restart(self, *, shortcuts):
+        """Start every agent anew on its data, with or without shortcuts. Another server may lead afterwards."""
+        nodes = self.site.cluster.nodes.values()
+        await asyncio.gather(*(node.stop() for node in nodes))
+        for node in nodes:
+            node.environ[VARIABLE] = str(int(shortcuts))
+        await self._run()
+
+    async def _run(self):
+        cluster = self.site.cluster
+        cluster.start(between_s=0.1)
+        self.leader = await cluster.ready()
+        await asyncio.sleep(5)
+        self.follower = next(node for node in cluster.servers if node is not self.leader)
+        self.client = cluster.nodes["client1"]
+        self.api = self.at(self.leader)
 
 
 def example(scenario, **flags):
