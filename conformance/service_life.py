@@ -11,9 +11,9 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from conformance.agents import WAIT_S, Agent, Checks
+from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, becomes, until, wait_for
 
 DNS_TIMEOUT_S = 3.0
 
@@ -30,36 +30,36 @@ def ask(agent: Agent, name: str, kind: str = "A") -> list[str]:
     return [str(answer.rdata) for answer in reply.rr]
 
 
-def key_value(checks: Checks, through: Agent, server: Agent) -> None:
+def key_value(through: Agent, server: Agent) -> None:
     """Write on one side, read on the other, wait for a change."""
     label = f"through {through.name}:"
-    checks.equal(f"{label} a key is written", through.put("/v1/kv/app/one", b"first"), True)
-    row = (server.get("/v1/kv/app/one") or [{}])[0]
-    checks.equal(f"{label} {server.name} has its value", base64.b64decode(row.get("Value") or ""), b"first")
+    assert through.send("/v1/kv/app/one", b"first") is True, f"{label} a key is written"
+    row = (server.peek("/v1/kv/app/one") or [{}])[0]
+    assert base64.b64decode(row.get("Value") or "") == b"first", f"{label} {server.name} has its value"
     modified = row.get("ModifyIndex", 0)
-    checks.equal(f"{label} an old index changes nothing", through.put("/v1/kv/app/one?cas=1", b"x"), False)
-    checks.equal(f"{label} the right index does", through.put(f"/v1/kv/app/one?cas={modified}", b"second"), True)
-    server.put("/v1/kv/app/two?flags=7", b"\x00\xff")
-    keys = through.get("/v1/kv/app?keys")
-    checks.equal(f"{label} keys are listed", keys, ["app/one", "app/two"])
-    rows = through.get("/v1/kv/app?recurse") or []
-    checks.equal(f"{label} values and flags are read", [(r["Flags"], r["Value"]) for r in rows][1:], [(7, "AP8=")])
+    assert through.send("/v1/kv/app/one?cas=1", b"x") is False, f"{label} an old index changes nothing"
+    assert through.send(f"/v1/kv/app/one?cas={modified}", b"second") is True, f"{label} the right index does"
+    server.send("/v1/kv/app/two?flags=7", b"\x00\xff")
+    keys = through.peek("/v1/kv/app?keys")
+    assert keys == ["app/one", "app/two"], f"{label} keys are listed"
+    rows = through.peek("/v1/kv/app?recurse") or []
+    assert [(r["Flags"], r["Value"]) for r in rows][1:] == [(7, "AP8=")], f"{label} values and flags are read"
     consistent = through.request("GET", "/v1/kv/app/one?consistent&raw")
-    checks.equal(f"{label} a consistent read", (consistent.status, consistent.body), (200, "second"))
-    checks.becomes(f"{label} a stale read", lambda: through.get("/v1/kv/app/one?stale&raw"), "second")
-    blocking(checks, label, through, server)
+    assert (consistent.status, consistent.body) == (200, "second"), f"{label} a consistent read"
+    becomes(lambda: through.peek("/v1/kv/app/one?stale&raw"), "second", f"{label} a stale read")
+    blocking(label, through, server)
     operations = [
         {"KV": {"Verb": "set", "Key": "app/three", "Value": "MQ=="}},
         {"KV": {"Verb": "get", "Key": "app/one"}},
     ]
-    answer: Any = through.put("/v1/txn", operations)
+    answer: Any = through.send("/v1/txn", operations)
     good = isinstance(answer, dict) and not answer["Errors"] and len(answer["Results"]) == 2
-    checks.note(f"{label} a transaction", good, answer)
-    checks.equal(f"{label} a tree is deleted", through.request("DELETE", "/v1/kv/app?recurse").body, True)
-    checks.equal(f"{label} {server.name} has none of it", server.request("GET", "/v1/kv/app?recurse").status, 404)
+    assert good, (f"{label} a transaction", answer)
+    assert through.request("DELETE", "/v1/kv/app?recurse").body is True, f"{label} a tree is deleted"
+    assert server.request("GET", "/v1/kv/app?recurse").status == 404, f"{label} {server.name} has none of it"
 
 
-def blocking(checks: Checks, label: str, through: Agent, server: Agent) -> None:
+def blocking(label: str, through: Agent, server: Agent) -> None:
     """A query waits for a write that comes by the other agent."""
     index = through.request("GET", "/v1/kv/app/one").index
     found: list[Any] = []
@@ -72,42 +72,41 @@ def blocking(checks: Checks, label: str, through: Agent, server: Agent) -> None:
     waiter = threading.Thread(target=wait)
     waiter.start()
     time.sleep(0.7)
-    server.put("/v1/kv/app/one", b"third")
+    server.send("/v1/kv/app/one", b"third")
     waiter.join()
     good = found and found[0][0] == "third" and 0.5 < found[0][1] < 30
-    checks.note(f"{label} a blocking query returns at the write", good, found)
+    assert good, (f"{label} a blocking query returns at the write", found)
 
 
-def sessions(checks: Checks, through: Agent, server: Agent) -> None:
+def sessions(through: Agent, server: Agent) -> None:
     """Sessions and the locks they hold."""
     label = f"through {through.name}:"
-    made: Any = through.put("/v1/session/create", {"Name": "one", "LockDelay": "0s", "TTL": "30s"})
+    made: Any = through.send("/v1/session/create", {"Name": "one", "LockDelay": "0s", "TTL": "30s"})
     session = made.get("ID", "") if isinstance(made, dict) else ""
-    if not checks.note(f"{label} a session is created", session, made):
-        return
-    listed = [row["ID"] for row in server.get(f"/v1/session/node/{through.name}") or ()]
-    checks.equal(f"{label} {server.name} lists it", listed, [session])
-    checks.equal(f"{label} it takes a lock", through.put(f"/v1/kv/lock?acquire={session}", b"me"), True)
-    other: Any = server.put("/v1/session/create", {"Name": "two"})
-    checks.equal("another session does not", server.put(f"/v1/kv/lock?acquire={other['ID']}", b"you"), False)
-    renewed: Any = through.put(f"/v1/session/renew/{session}")
-    checks.note(f"{label} it is renewed", isinstance(renewed, list) and renewed[0]["ID"] == session, renewed)
-    checks.equal(f"{label} it is destroyed", through.put(f"/v1/session/destroy/{session}"), True)
-    row = (server.get("/v1/kv/lock") or [{}])[0]
-    checks.equal(f"{label} the lock is free", row.get("Session", ""), "")
-    checks.equal("the other session takes it now", server.put(f"/v1/kv/lock?acquire={other['ID']}", b"you"), True)
-    checks.equal("and gives it back", server.put(f"/v1/kv/lock?release={other['ID']}", b"you"), True)
+    assert session, (f"{label} a session is created", made)
+    listed = [row["ID"] for row in server.peek(f"/v1/session/node/{through.name}") or ()]
+    assert listed == [session], f"{label} {server.name} lists it"
+    assert through.send(f"/v1/kv/lock?acquire={session}", b"me") is True, f"{label} it takes a lock"
+    other: Any = server.send("/v1/session/create", {"Name": "two"})
+    assert server.send(f"/v1/kv/lock?acquire={other['ID']}", b"you") is False, "another session does not"
+    renewed: Any = through.send(f"/v1/session/renew/{session}")
+    assert isinstance(renewed, list) and renewed[0]["ID"] == session, (f"{label} it is renewed", renewed)
+    assert through.send(f"/v1/session/destroy/{session}") is True, f"{label} it is destroyed"
+    row = (server.peek("/v1/kv/lock") or [{}])[0]
+    assert row.get("Session", "") == "", f"{label} the lock is free"
+    assert server.send(f"/v1/kv/lock?acquire={other['ID']}", b"you") is True, "the other session takes it now"
+    assert server.send(f"/v1/kv/lock?release={other['ID']}", b"you") is True, "and gives it back"
 
 
-def services(checks: Checks, through: Agent, server: Agent) -> None:
+def services(through: Agent, server: Agent) -> None:
     """A service registered at one agent is found by the other, follows its check, and goes."""
     label = f"service of {through.name}:"
     definition = {
         "ID": "web1", "Name": "web", "Tags": ["blue"], "Port": 8080, "Meta": {"version": "1"},
         "Check": {"CheckID": "web-ttl", "TTL": "60s", "Status": "critical"},
     }  # fmt: skip
-    checks.equal(f"{label} registered", through.put("/v1/agent/service/register", definition), "")
-    rows = until(lambda: server.get("/v1/catalog/service/web"), WAIT_S) or [{}]
+    assert through.send("/v1/agent/service/register", definition) == "", f"{label} registered"
+    rows = until(lambda: server.peek("/v1/catalog/service/web"), PATIENCE_S) or [{}]
     seen = {
         key: rows[0].get(key) for key in ("Node", "Address", "ServiceID", "ServiceTags", "ServicePort", "ServiceMeta")
     }
@@ -115,25 +114,25 @@ def services(checks: Checks, through: Agent, server: Agent) -> None:
         "Node": through.name, "Address": through.address, "ServiceID": "web1", "ServiceTags": ["blue"],
         "ServicePort": 8080, "ServiceMeta": {"version": "1"},
     }  # fmt: skip
-    checks.equal(f"{label} in the catalog of {server.name}", seen, wanted)
-    checks.equal(f"{label} listed by name", (server.get("/v1/catalog/services") or {}).get("web"), ["blue"])
-    checks.equal(f"{label} not passing yet", server.get("/v1/health/service/web?passing"), [])
-    checks.equal(f"{label} not in DNS yet", ask(server, "web.service.consul"), [])
-    checks.equal(f"{label} its check is told to pass", through.put("/v1/agent/check/pass/web-ttl?note=good"), "")
-    found = checks.until(f"{label} passing", lambda: server.get("/v1/health/service/web?passing"))
+    assert seen == wanted, f"{label} in the catalog of {server.name}"
+    assert (server.peek("/v1/catalog/services") or {}).get("web") == ["blue"], f"{label} listed by name"
+    assert server.peek("/v1/health/service/web?passing") == [], f"{label} not passing yet"
+    assert ask(server, "web.service.consul") == [], f"{label} not in DNS yet"
+    assert through.send("/v1/agent/check/pass/web-ttl?note=good") == "", f"{label} its check is told to pass"
+    found = wait_for(lambda: server.peek("/v1/health/service/web?passing"), f"{label} passing")
     if found:
         outputs = {c["CheckID"]: c["Output"] for c in found[0]["Checks"]}
-        checks.equal(f"{label} with the note", outputs.get("web-ttl"), "good")
-    filtered = server.get("/v1/health/service/web?passing&tag=blue") or []
-    checks.equal(f"{label} found by its tag", len(filtered), 1)
-    names(checks, label, through, server)
-    checks.equal(f"{label} its check is told to fail", through.put("/v1/agent/check/fail/web-ttl"), "")
-    checks.until(f"{label} not passing", lambda: server.get("/v1/health/service/web?passing") == [])
-    checks.equal(f"{label} deregistered", through.put("/v1/agent/service/deregister/web1"), "")
-    checks.until(f"{label} gone", lambda: server.get("/v1/catalog/service/web") == [])
+        assert outputs.get("web-ttl") == "good", f"{label} with the note"
+    filtered = server.peek("/v1/health/service/web?passing&tag=blue") or []
+    assert len(filtered) == 1, f"{label} found by its tag"
+    names(label, through, server)
+    assert through.send("/v1/agent/check/fail/web-ttl") == "", f"{label} its check is told to fail"
+    wait_for(lambda: server.peek("/v1/health/service/web?passing") == [], f"{label} not passing")
+    assert through.send("/v1/agent/service/deregister/web1") == "", f"{label} deregistered"
+    wait_for(lambda: server.peek("/v1/catalog/service/web") == [], f"{label} gone")
 
 
-def names(checks: Checks, label: str, through: Agent, server: Agent) -> None:
+def names(label: str, through: Agent, server: Agent) -> None:
     """DNS of both agents; its reads are stale."""
     for agent in (server, through):
         for what, question, wanted in (
@@ -141,35 +140,35 @@ def names(checks: Checks, label: str, through: Agent, server: Agent) -> None:
             ("SRV", ("blue.web.service.consul", "SRV"), f"1 1 8080 {through.name}.node.dc1.consul."),
             ("node", (f"{through.name}.node.consul",), through.address),
         ):
-            checks.becomes(f"{label} DNS of {agent.name}, {what}", partial(ask, agent, *question), [wanted])
+            becomes(partial(ask, agent, *question), [wanted], f"{label} DNS of {agent.name}, {what}")
 
 
-def external(checks: Checks, through: Agent, server: Agent) -> None:
+def external(through: Agent, server: Agent) -> None:
     """A node that runs no agent, registered in the catalog."""
     node = {"Node": "ext", "Address": "10.1.1.1", "Service": {"Service": "db", "Port": 5432}}
-    checks.equal("an external node is registered", through.put("/v1/catalog/register", node), True)
-    rows = server.get("/v1/catalog/service/db") or [{}]
-    checks.equal("its service is found", (rows[0].get("Node"), rows[0].get("ServicePort")), ("ext", 5432))
-    checks.equal("it is deregistered", through.put("/v1/catalog/deregister", {"Node": "ext"}), True)
-    checks.equal("it is gone", server.get("/v1/catalog/service/db"), [])
+    assert through.send("/v1/catalog/register", node) is True, "an external node is registered"
+    rows = server.peek("/v1/catalog/service/db") or [{}]
+    assert (rows[0].get("Node"), rows[0].get("ServicePort")) == ("ext", 5432), "its service is found"
+    assert through.send("/v1/catalog/deregister", {"Node": "ext"}) is True, "it is deregistered"
+    assert server.peek("/v1/catalog/service/db") == [], "it is gone"
 
 
-def events(checks: Checks, through: Agent, server: Agent) -> None:
+def events(through: Agent, server: Agent) -> None:
     """A user event of one agent reaches the other."""
-    fired = through.put("/v1/event/fire/deploy", b"v2")
-    checks.note(f"{through.name} fires an event", isinstance(fired, dict) and fired.get("ID"), fired)
+    fired = through.send("/v1/event/fire/deploy", b"v2")
+    assert isinstance(fired, dict) and fired.get("ID"), (f"{through.name} fires an event", fired)
 
     def heard() -> bool:
-        rows = server.get("/v1/event/list?name=deploy") or ()
+        rows = server.peek("/v1/event/list?name=deploy") or ()
         return [e["Payload"] for e in rows if e["ID"] == fired["ID"]] == ["djI="]
 
-    checks.until(f"{server.name} hears it", heard)
+    wait_for(heard, f"{server.name} hears it")
 
 
-def all_of(checks: Checks, through: Agent, server: Agent) -> None:
+def all_of(through: Agent, server: Agent) -> None:
     """Everything above."""
-    key_value(checks, through, server)
-    sessions(checks, through, server)
-    services(checks, through, server)
-    external(checks, through, server)
-    events(checks, through, server)
+    key_value(through, server)
+    sessions(through, server)
+    services(through, server)
+    external(through, server)
+    events(through, server)

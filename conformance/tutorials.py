@@ -1,9 +1,9 @@
-"""The README's example and the tutorials, followed word for word: `python -m conformance.tutorials [PAGE...]`.
+"""The README's example and the tutorials, followed word for word.
 
 A clean clone is installed by the README's lines, and everything runs as a user without root. A block after
 "`NAME`:" is saved as that file. The `sh` blocks of a page go to one shell, in order. A `text` block is the output of
 the commands before it, which are repeated until they print it, as the page tells its reader. The tutorial takes the
-usual ports of 127.0.0.1 to 127.0.0.4. Closes with 'N passed, N failed'.
+usual ports of 127.0.0.1 to 127.0.0.4.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import re
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.support.network import online
 from tests.support.processes import ROOT
 
 PAGES = ("README.md", "docs/learn/python.md", "docs/learn/tutorial.md", "docs/checks.md", "docs/protocol/dns.md")
@@ -87,17 +87,15 @@ def install(home: Path) -> str:
     if user := reader():
         subprocess.run(["chown", "-R", f"{user['user']}:{user['group']}", home], check=True)
     lines = INSTALL.search((ROOT / "README.md").read_text())
-    if lines is None:
-        sys.exit("README.md no longer installs by venv and pip")
-    with terminal(home) as shell:
+    assert lines, "README.md no longer installs by venv and pip"
+    with online(), terminal(home) as shell:
         succeeded, printed = enter(shell, f"cd clone\n{lines[0]}")
-    if not succeeded:
-        sys.exit(f"FAIL README.md:\n{lines[0]}printed:\n{printed}")
+    assert succeeded, printed
     return lines["activate"]
 
 
-def follow(page: str, home: Path, activate: str) -> tuple[int, int]:
-    """(passed, failed) blocks of commands; the page ends at the first failure."""
+def follow(page: str, home: Path, activate: str) -> int:
+    """How many blocks of commands were followed. Raises AssertionError at the first that fails."""
     passed, folder = 0, home / Path(page).stem
     with terminal(home) as shell:
         enter(shell, f"{activate} && mkdir {folder.name} && cd {folder.name}\n")
@@ -110,26 +108,8 @@ def follow(page: str, home: Path, activate: str) -> tuple[int, int]:
                 succeeded, printed = enter(shell, block["text"])
                 if succeeded and shows(printed, block["output"] or ""):
                     break
-                if time.monotonic() > deadline or shell.poll() is not None:
-                    print(f"FAIL {page}:\n{block['text']}printed:\n{printed}expected:\n{block['output'] or ''}")
-                    return passed, 1
+                told = f"{block['text']}printed:\n{printed}expected:\n{block['output'] or ''}"
+                assert time.monotonic() <= deadline and shell.poll() is None, told
                 time.sleep(1)
             passed += 1
-    print(f"ok   {page}: {passed} blocks", flush=True)
-    return passed, int(not passed)
-
-
-def main(pages: list[str]) -> int:
-    """Exit code of the program."""
-    passed = failed = 0
-    with tempfile.TemporaryDirectory(prefix="pyconsul-tutorial-") as home:
-        activate = install(Path(home))
-        for page in pages or PAGES:
-            good, bad = follow(page, Path(home), activate)
-            passed, failed = passed + good, failed + bad
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    return passed

@@ -24,7 +24,7 @@ PROTOCOL_VERSION_MAX = 3
 """Consul protocol versions (`vsn_min`, `vsn`, `vsn_max` tags)."""
 
 ENVOY_VERSIONS = ("1.40.2", "1.36.4")
-"""The releases of Envoy that `conformance.mesh.envoy` has passed with, the newest first."""
+"""The releases of Envoy that conformance/mesh has passed with, the newest first."""
 ENVOY_VERSION_MIN = (1, 25)
 """Older ones would reject some of what they are sent, or ignore it: the check of a peer's name too."""
 

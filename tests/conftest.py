@@ -9,18 +9,10 @@ import time
 import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
-from pyconsul_agent import pytest_plugin
-
 CLOSING_S = 30.0
 
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
-
-
-def pytest_addoption(pluginmanager):
-    """The package's own fixtures, also where it is not installed."""
-    if not pluginmanager.has_plugin("pyconsul"):
-        pluginmanager.register(pytest_plugin, "pyconsul")
 
 
 def pytest_collection_finish(session):

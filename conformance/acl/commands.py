@@ -9,9 +9,9 @@ import shlex
 import subprocess
 from collections.abc import Callable, Iterator
 
-from conformance.agents import Agent, Checks
 from pyconsul_agent.cli.main import main
 from tests.support.acl import MANAGEMENT
+from tests.support.agents import Agent
 from tests.support.issuer import Issuer
 from tests.support.processes import HTTP_PORT
 
@@ -107,7 +107,7 @@ def _ours(words: list[str], environ: dict[str, str]) -> Outcome:
     return main(words, out=out, err=err, stdin=io.BytesIO(), environ=environ), out.getvalue(), err.getvalue()
 
 
-def compare(checks: Checks, real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> None:
+def compare(real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> None:
     """Both servers have the same objects at the start."""
 
     def theirs(words: list[str], environ: dict[str, str]) -> Outcome:
@@ -117,4 +117,4 @@ def compare(checks: Checks, real: tuple[str, ...], *, our_server: Agent, real_se
     config = shlex.quote(json.dumps(Issuer().config))
     both = _outcomes(_ours, real_server, config), _outcomes(theirs, our_server, config)
     for line, mine, wanted in zip(LINES, *both, strict=True):
-        checks.equal(f"acl {line}", mine, wanted)
+        assert mine == wanted, f"acl {line}"

@@ -1,7 +1,5 @@
 """Every request as every kind of token: does a whole agent, in virtual time, answer as the recorded 1.10.11 did?
 
-    python -m conformance.acl.matrix [--request TEXT] [--token NAME]
-
 `golden/acl/requests.json` has the tokens of two servers (default policy `deny` and `allow`), the state that both are
 given, and the calls. A call's `before` and `after` are done with the management token, so that rows do not depend on
 each other; `see` names what is noted of a JSON answer.
@@ -11,13 +9,10 @@ answers that differ on purpose (docs/protocol/acl.md#differences).
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import re
-from collections import Counter
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -25,7 +20,7 @@ from typing import Any
 from conformance.dns.replies import packet
 from pyconsul_agent.sim.http_client import Answer
 from pyconsul_agent.wire import dns
-from tests.support.acl_cluster import API, ROOT, ACLCluster, simulate
+from tests.support.acl_cluster import API, ROOT, ACLCluster
 
 FOLDER = Path(__file__).parents[1] / "golden" / "acl"
 NOBODY = "00000000-9999-4999-8999-999999999999"
@@ -172,32 +167,3 @@ def expected(name: str, policy: str) -> Rows:
         for answer, tokens in answers.items()
         for token in tokens.split()
     }
-
-
-def main() -> int:
-    """The command line."""
-    parser = argparse.ArgumentParser(description="Replay the recorded authorization matrix.")
-    parser.add_argument("--request", default="", help="only requests with this text")
-    parser.add_argument("--token", help="only this token")
-    options = parser.parse_args()
-    counts: Counter[str] = Counter()
-    for policy in json.loads((FOLDER / "answers.json").read_text()):
-        wanted = {
-            (request, token): answer
-            for (request, token), answer in (
-                expected("answers.json", policy) | expected("differences.json", policy)
-            ).items()
-            if options.request in request and options.token in (None, token)
-        }
-        got = simulate(partial(replay, policy, wanted))
-        for (request, token), recorded in wanted.items():
-            counts[found := "passed" if got[request, token] == recorded else "failed"] += 1
-            if found == "failed":
-                print(f"FAIL  {policy}  {request}  as {token}")
-                print(f"    recorded {recorded}\n    got      {got[request, token]}")
-    print(f"{counts['passed']} passed, {counts['failed']} failed")
-    return int(bool(counts["failed"]) or not counts["passed"])
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

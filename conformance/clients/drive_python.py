@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import importlib
 import json
+import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,7 @@ ADDRESS, PORT, NAME = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 errors: Any = consul.base if NAME == "python-consul" else importlib.import_module("consul.exceptions")
 BYTES = bytes(range(256))
 WAIT_S = 60
+SLOWNESS = float(os.environ.get("PYCONSUL_TEST_SLOWNESS", "1"))
 
 
 def connect() -> Any:
@@ -111,7 +113,9 @@ def kv(c: Any) -> None:
     started = time.monotonic()
     index = c.kv.get("app/new")[0]
     after, row = c.kv.get("app/new", index=index, wait="1s")
-    note("kv: a wait ends by itself", 0.9 < time.monotonic() - started < WAIT_S and after == index, (index, after))
+    note(
+        "kv: a wait ends by itself", 0.9 < time.monotonic() - started < 5 * SLOWNESS and after == index, (index, after)
+    )
     equal("kv: delete with a stale cas", c.kv.delete("app/new", cas=1), False)
     equal("kv: delete with cas", c.kv.delete("app/new", cas=row["ModifyIndex"]), True)
     equal("kv: recursive delete", c.kv.delete("app/", recurse=True), True)

@@ -5,15 +5,16 @@ from __future__ import annotations
 import base64
 import json
 
-from conformance.acl.peer import manage, ready
-from conformance.agents import Agent, cluster, leader_known
+from conformance.acl.calls import manage, ready
 from conformance.clients.installs import go_program
 from conformance.clients.libraries import count_reports
-from conformance.clients.scenario import FOLLOW_S, Scenario
+from conformance.clients.scenario import Scenario
 from pyconsul_agent.version import CONSUL_VERSION
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.agents import Agent, cluster, leader_known
 from tests.support.issuer import Issuer
 from tests.support.processes import HTTP_PORT
+from tests.support.waiting import wait_for
 
 FLAGS = (DEFAULT_DENY, f"-encrypt={base64.b64encode(bytes(range(32))).decode()}")
 DRIVE_TIMEOUT_S = 280
@@ -22,7 +23,7 @@ DRIVE_TIMEOUT_S = 280
 def drive(scenario: Scenario, binary: str, agent: Agent, server: str, version: str) -> None:
     """Run the program as soon as the agent's node can have sessions."""
     ready(agent)
-    scenario.until("the node is in the catalog", lambda: manage(agent, "GET", f"health/node/{agent.name}"), FOLLOW_S)
+    wait_for(lambda: manage(agent, "GET", f"health/node/{agent.name}"), "the node is in the catalog")
     issuer = Issuer()
     variables = {
         "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}",
@@ -47,11 +48,11 @@ def later_version(scenario: Scenario) -> None:
     first, second, client = "127.0.21.9", "127.0.21.10", "127.0.21.11"
     flags = (*FLAGS, *scenario.presenting("1.22"))
     joining = (f"-retry-join={first}", "-retry-interval=1s")
-    with cluster(scenario.checks) as start:
+    with cluster() as start:
         ready(  # a client agent that asks for a token before it exists refuses it for 30 s
             start(scenario.program, "first", first, "-server", "-bootstrap-expect=2", *flags),
             start(scenario.program, "second", second, "-server", "-bootstrap-expect=2", *flags, *joining),
         )
         agent = start(scenario.program, "client", client, *flags, *joining)
-        scenario.until("the client agent has joined", lambda: leader_known(agent), FOLLOW_S)
+        wait_for(lambda: leader_known(agent), "the client agent has joined")
         drive(scenario, binary, agent, first, "1.22")

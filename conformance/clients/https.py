@@ -9,12 +9,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from conformance.agents import Agent
-from conformance.clients.installs import HERE, debian11, python_client
+from conformance.clients.installs import HERE, python_client
 from conformance.clients.prometheus import ask
 from conformance.clients.scenario import Scenario
+from tests.support.agents import Agent
 from tests.support.processes import ROOT
-from tests.support.programs import program, real_consul
+from tests.support.programs import debian11, program, real_consul
+from tests.support.waiting import wait_for
 
 ADDRESS = "127.25.21.1"
 HTTPS_PORT, PROMETHEUS_PORT = 8501, 9090
@@ -41,8 +42,7 @@ def run(scenario: Scenario) -> None:
         folder = Path(scratch) / "tls"
         quick = ("tls", "quickstart", f"-out={folder}", f"-additional-ipaddress={ADDRESS}")
         made = call(sys.executable, "-m", "pyconsul_agent", *quick)
-        if not scenario.note("certificates are made", made.returncode == 0, made.stderr):
-            return
+        assert made.returncode == 0, made.stderr
         with scenario.agent(ADDRESS, f"-config-file={folder / 'server' / 'tls.hcl'}") as agent:
             files = [str(folder / "cli" / name) for name in ("ca.pem", "cert.pem", "key.pem")]
             curl(scenario, *files)
@@ -57,13 +57,13 @@ def curl(scenario: Scenario, ca: str, certificate: str, key: str) -> None:
     base = (program("curl"), "-sS", "--cacert", ca)
     own = ("--cert", certificate, "--key", key)
     done = call(*base, *own, "-X", "PUT", "-d", "value", url)
-    scenario.note("curl: write", done.stdout == "true", done.stderr)
+    assert done.stdout == "true", ("curl: write", done.stderr)
     done = call(*base, *own, f"{url}?raw", f"{url}?raw")
-    scenario.note("curl: two reads on one connection", done.stdout == "valuevalue", done.stderr)
+    assert done.stdout == "valuevalue", ("curl: two reads on one connection", done.stderr)
     done = call(*base, url)
-    scenario.note("curl: told that a certificate is required", "certificate required" in done.stderr, done.stderr)
+    assert "certificate required" in done.stderr, ("curl: told that a certificate is required", done.stderr)
     done = call(*base, f"http://{ADDRESS}:{HTTPS_PORT}/")
-    scenario.note("curl: told that this is HTTPS", "HTTP request to an HTTPS server" in done.stdout, done)
+    assert "HTTP request to an HTTPS server" in done.stdout, ("curl: told that this is HTTPS", done)
 
 
 def python(scenario: Scenario, *files: str) -> None:
@@ -71,8 +71,8 @@ def python(scenario: Scenario, *files: str) -> None:
     done = call(python_client("py-consul"), str(HERE / "drive_https.py"), ADDRESS, str(HTTPS_PORT), *files)
     for line in done.stdout.splitlines():
         report = json.loads(line)
-        scenario.note(report["step"], report["good"], report["detail"])
-    scenario.note("the Python program reached its end", done.returncode == 0, done.stderr[-1500:])
+        assert report["good"], (report["step"], report["detail"])
+    assert done.returncode == 0, ("the Python program reached its end", done.stderr[-1500:])
 
 
 def command_line(scenario: Scenario, ca: str, certificate: str, key: str) -> None:
@@ -87,14 +87,14 @@ def command_line(scenario: Scenario, ca: str, certificate: str, key: str) -> Non
     )  # fmt: skip
     for name, command in (("real", (real_consul(),)), ("our", (sys.executable, "-m", "pyconsul_agent"))):
         done = call(*command, "kv", "get", "curl", environ=variables)
-        scenario.note(f"{name} command line: by variables", done.stdout == "value\n", done.stderr)
+        assert done.stdout == "value\n", (f"{name} command line: by variables", done.stderr)
         done = call(*command, "members", *flags)
-        scenario.note(f"{name} command line: by flags", scenario.name in done.stdout, done.stderr)
+        assert scenario.name in done.stdout, (f"{name} command line: by flags", done.stderr)
 
 
 def prometheus(scenario: Scenario, agent: Agent, folder: Path, ca: str, certificate: str, key: str) -> None:
     """It finds services over HTTPS."""
-    agent.put("/v1/agent/service/register", {"ID": "web1", "Name": "web", "Port": 1})
+    agent.send("/v1/agent/service/register", {"ID": "web1", "Name": "web", "Port": 1})
     binary = debian11("prometheus", "usr/bin/prometheus")
     tls = f"scheme: https, tls_config: {{ca_file: {ca}, cert_file: {certificate}, key_file: {key}}}"
     config = folder / "prometheus.yml"
@@ -109,7 +109,7 @@ def prometheus(scenario: Scenario, agent: Agent, folder: Path, ca: str, certific
             stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT,
         )  # fmt: skip
         try:
-            scenario.until("prometheus: finds a service over HTTPS", lambda: "web1" in found(), TIMEOUT_S)
+            wait_for(lambda: "web1" in found(), "prometheus: finds a service over HTTPS", timeout_s=TIMEOUT_S)
         finally:
             process.terminate()
             process.wait()

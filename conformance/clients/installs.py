@@ -6,60 +6,21 @@ removed at any time.
 
 from __future__ import annotations
 
-import fcntl
-import hashlib
 import os
 import re
 import shutil
-import subprocess
-import sys
 import threading
-from collections.abc import Callable
 from pathlib import Path
 
 from tests.support.downloads import run_download
 from tests.support.environments import NoEnvironment, environment
-from tests.support.programs import Missing, program
+from tests.support.programs import Missing, call, installed, program
 
 HERE = Path(__file__).resolve().parent
-DEBIAN11 = HERE.parents[1] / "scripts" / "debian11"
 INSTALL_TIMEOUT_S = 900
 SHORT_LIVED_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 _GO_BUILD = threading.Lock()
 """Builds at the same time would each compile the standard library."""
-
-
-def cache() -> Path:
-    """Where installed clients are kept."""
-    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(base) / "pyconsul" / "clients"
-
-
-def installed(name: str, pins: tuple[Path, ...], install: Callable[[Path], None]) -> Path:
-    """The folder with what `pins` ask for, made by `install` when it is not there. Raises Missing."""
-    text = f"{sys.version_info[:2]}".encode() + b"".join(path.read_bytes() for path in pins)
-    folder = cache() / f"{name}-{hashlib.sha256(text).hexdigest()[:16]}"
-    stamp = folder / "complete"
-    cache().mkdir(parents=True, exist_ok=True)
-    with (cache() / f"{folder.name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios run side by side, and some share a client
-        if not stamp.exists():
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir()
-            install(folder)
-            stamp.touch()
-    return folder
-
-
-def call(*command: str, cwd: Path | None = None) -> str:
-    """What a step of an installation prints. Raises Missing with its last words."""
-    try:
-        done = run_download(command, cwd=cwd, timeout=INSTALL_TIMEOUT_S)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise Missing(str(error)) from error
-    if done.returncode:
-        raise Missing(f"{' '.join(command[:4])}: {(done.stderr or done.stdout).strip()[-600:]}")
-    return done.stdout.strip()
 
 
 def python_client(name: str) -> str:
@@ -143,8 +104,3 @@ def java_class_path(name: str) -> str:
 
     target = installed(name, _files(HERE / name), install) / "target"
     return f"{target}/classes:{target}/dependency/*"
-
-
-def debian11(package: str, path: str) -> str:
-    """A program of a package of Debian 11, which is unpacked but not installed. Raises Missing."""
-    return call(str(DEBIAN11), package, path, str(cache() / package))

@@ -6,11 +6,12 @@ import json
 import subprocess
 from collections.abc import Mapping, Sequence
 
-from conformance.agents import serf_health
 from conformance.clients.installs import HERE, node_client, python_client
 from conformance.clients.scenario import Scenario
+from tests.support.agents import serf_health
 from tests.support.processes import HTTP_PORT, ROOT
 from tests.support.programs import program
+from tests.support.waiting import becomes
 
 DRIVE_TIMEOUT_S = 280
 
@@ -24,14 +25,14 @@ def count_reports(
     )
     for line in done.stdout.splitlines():
         report = json.loads(line)
-        scenario.note(report["step"], report["good"], report["detail"])
-    scenario.note("its program reached its end", done.returncode == 0, done.stderr[-1500:])
+        assert report["good"], (report["step"], report["detail"])
+    assert done.returncode == 0, ("its program reached its end", done.stderr[-1500:])
 
 
 def drive(scenario: Scenario, address: str, *command: str) -> None:
     """Run a driving program against a server of its own."""
     with scenario.agent(address, "-node-meta=rack:r1") as agent:
-        scenario.becomes("its node can have sessions", lambda: serf_health(agent, scenario.name), "passing")
+        becomes(lambda: serf_health(agent, scenario.name), "passing", "its node can have sessions")
         count_reports(scenario, [*command, address, str(HTTP_PORT), scenario.name], DRIVE_TIMEOUT_S)
 
 

@@ -22,19 +22,19 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-from conformance.agents import Agent
 from conformance.clients.scenario import Scenario
 from conformance.dns.query import ask
+from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT, HTTP_PORT
 from tests.support.programs import Missing, program
-from tests.support.waiting import until
+from tests.support.waiting import SLOWNESS, becomes, until, wait_for
 
 ADDRESS = "127.0.21.5"
 POSTGRES_PORT, REST_PORT = 5500, 8100
 SCOPE = "pg_main"
 SERVICE = "pg-main"
 START_S, FOLLOW_S = 120.0, 60.0
-SLACK_S = 20.0
+SLACK_S = 5.0 * SLOWNESS
 """For a takeover on a busy machine, beyond the times of Patroni."""
 LEADER_KEY = f"/v1/kv/service/{SCOPE}/leader?raw"
 
@@ -155,19 +155,19 @@ def members(scenario: Scenario, times: Times) -> Iterator[dict[str, Member]]:
         for member in made.values():
             member.kill()
         for member in made.values():
-            if scenario.checks.failed and member.log_path.exists():
+            if member.log_path.exists():
                 print(f"--- {member.name}", member.log_path.read_text(errors="replace")[-4000:], sep="\n")
         shutil.rmtree(folder, ignore_errors=True)  # children of a killed postgres may still write
 
 
 def holder(agent: Agent) -> str:
     """The name in the leader key, "" without one."""
-    return str(agent.get(LEADER_KEY) or "")
+    return str(agent.peek(LEADER_KEY) or "")
 
 
 def passing(agent: Agent, tag: str) -> list[int]:
     """Ports of passing instances with a tag."""
-    rows = agent.get(f"/v1/health/service/{SERVICE}?passing&tag={tag}") or ()
+    rows = agent.peek(f"/v1/health/service/{SERVICE}?passing&tag={tag}") or ()
     return sorted(row["Service"]["Port"] for row in rows)
 
 
@@ -197,39 +197,41 @@ def bootstrap(scenario: Scenario, agent: Agent, made: dict[str, Member]) -> Memb
     """All start at once; one of them may initialize the cluster."""
     for member in made.values():
         member.start()
-    name = scenario.until("a leader is elected", lambda: holder(agent), START_S)
+    name = wait_for(lambda: holder(agent), "a leader is elected", timeout_s=START_S)
     leader = made[name]
-    scenario.until(
-        "it leads", lambda: leader.rest("GET", "/leader")[0] == 200, START_S, lambda: leader.rest("GET", "/")
+    wait_for(
+        lambda: leader.rest("GET", "/leader")[0] == 200,
+        "it leads",
+        timeout_s=START_S,
+        detail=lambda: leader.rest("GET", "/"),
     )
-    row = agent.get(f"/v1/kv/service/{SCOPE}/leader")[0]
-    session = agent.get(f"/v1/session/info/{row['Session']}")
-    scenario.note("its session is on the key", session and session[0]["Name"] == f"{SCOPE}-{name}", session)
+    row = agent.peek(f"/v1/kv/service/{SCOPE}/leader")[0]
+    session = agent.peek(f"/v1/session/info/{row['Session']}")
+    assert session and session[0]["Name"] == f"{SCOPE}-{name}", ("its session is on the key", session)
     identity = agent.request("GET", f"/v1/kv/service/{SCOPE}/initialize?raw").body
     wanted = leader.sql("select system_identifier from pg_control_system()")
-    scenario.note("the cluster's identity is in the store", str(identity) == wanted, (identity, wanted))
+    assert str(identity) == wanted, ("the cluster's identity is in the store", (identity, wanted))
     return leader
 
 
 def replicate(scenario: Scenario, agent: Agent, leader: Member, replicas: list[Member]) -> None:
     """The others follow, and who is who is in the catalog."""
     count = "select count(*) from pg_stat_replication where state = 'streaming'"
-    streaming = scenario.until("replicas stream", lambda: leader.sql(count) == str(len(replicas)), START_S)
-    assert streaming, "no replica"
+    wait_for(lambda: leader.sql(count) == str(len(replicas)), "replicas stream", timeout_s=START_S)
     leader.sql("create table seen (n int); insert into seen values (1)")
     for replica in replicas:
-        scenario.until(f"{replica.name} has the row", lambda r=replica: r.sql("select n from seen") == "1", FOLLOW_S)
+        wait_for(lambda r=replica: r.sql("select n from seen") == "1", f"{replica.name} has the row")
     ports = sorted(replica.postgres_port for replica in replicas)
     for tag, wanted in (("master", [leader.postgres_port]), ("primary", [leader.postgres_port]), ("replica", ports)):
-        scenario.until(f"health: passing as {tag}", lambda t=tag, w=wanted: passing(agent, t) == w, FOLLOW_S)
-        scenario.becomes(f"DNS: {tag}", partial(in_dns, tag), wanted)
+        wait_for(lambda t=tag, w=wanted: passing(agent, t) == w, f"health: passing as {tag}")
+        becomes(partial(in_dns, tag), wanted, f"DNS: {tag}")
     done = subprocess.run(
         ["patronictl", "-c", str(leader.config), "list", "-f", "json"],
         capture_output=True, text=True, timeout=30, stdin=subprocess.DEVNULL,
     )  # fmt: skip
     listed = {row["Member"]: row["Role"] for row in json.loads(done.stdout or "[]")}
     wanted_roles = {leader.name: "Leader"} | {replica.name: "Replica" for replica in replicas}
-    scenario.note("patronictl lists them", listed == wanted_roles, done)
+    assert listed == wanted_roles, ("patronictl lists them", done)
 
 
 def fail_over(scenario: Scenario, agent: Agent, made: dict[str, Member], old: Member, times: Times) -> Member:
@@ -238,19 +240,18 @@ def fail_over(scenario: Scenario, agent: Agent, made: dict[str, Member], old: Me
     killed, bound = time.monotonic(), times.ttl + times.loop_wait + SLACK_S
     name = until(lambda: (found := holder(agent)) and found != old.name and found, bound)
     took = time.monotonic() - killed
-    scenario.note(f"another takes over within {bound:.0f} s", name, f"{holder(agent)!r} after {took:.0f} s")
-    assert name, "nobody took over"
+    assert name, (f"another takes over within {bound:.0f} s", f"{holder(agent)!r} after {took:.0f} s")
     print(f"...  {scenario.name}: taken over after {took:.1f} s, ttl {times.ttl} s", flush=True)
     new = made[name]
 
     def writes() -> bool:
         return new.sql("insert into seen values (2) returning n") == "2"
 
-    scenario.until("it accepts writes", writes, FOLLOW_S, lambda: new.sql("select pg_is_in_recovery()"))
-    scenario.note("nothing was lost", new.sql("select min(n) from seen") == "1")
+    wait_for(writes, "it accepts writes", detail=lambda: new.sql("select pg_is_in_recovery()"))
+    assert new.sql("select min(n) from seen") == "1", "nothing was lost"
     for tag in ("master", "primary"):
-        scenario.until(f"health: {tag} follows", lambda t=tag: passing(agent, t) == [new.postgres_port], FOLLOW_S)
-        scenario.becomes(f"DNS: {tag} follows", partial(in_dns, tag), [new.postgres_port])
+        wait_for(lambda t=tag: passing(agent, t) == [new.postgres_port], f"health: {tag} follows")
+        becomes(partial(in_dns, tag), [new.postgres_port], f"DNS: {tag} follows")
     return new
 
 
@@ -259,11 +260,11 @@ def come_back(scenario: Scenario, agent: Agent, made: dict[str, Member], leader:
     gone = next(member for member in made.values() if member.process is None)
     gone.start()
     count = "select count(*) from pg_stat_replication where state = 'streaming'"
-    scenario.until("the killed one streams", lambda: leader.sql(count) == str(len(made) - 1), START_S)
+    wait_for(lambda: leader.sql(count) == str(len(made) - 1), "the killed one streams", timeout_s=START_S)
     ready = {"leader": leader.name, "candidate": gone.name}
-    scenario.until("it may lead again", lambda: gone.rest("GET", "/replica")[0] == 200, FOLLOW_S)
+    wait_for(lambda: gone.rest("GET", "/replica")[0] == 200, "it may lead again")
     status, text = leader.rest("POST", "/switchover", ready)
-    scenario.note("switchover", status == 200, (status, text))
-    scenario.until("the key names it", lambda: holder(agent) == gone.name, FOLLOW_S)
-    scenario.until("health follows", lambda: passing(agent, "master") == [gone.postgres_port], FOLLOW_S)
-    scenario.becomes("DNS follows", partial(in_dns, "master"), [gone.postgres_port])
+    assert status == 200, ("switchover", (status, text))
+    wait_for(lambda: holder(agent) == gone.name, "the key names it")
+    wait_for(lambda: passing(agent, "master") == [gone.postgres_port], "health follows")
+    becomes(partial(in_dns, "master"), [gone.postgres_port], "DNS follows")

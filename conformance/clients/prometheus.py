@@ -17,10 +17,11 @@ from typing import Any
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
-from conformance.agents import Agent
-from conformance.clients.installs import debian11
-from conformance.clients.scenario import FOLLOW_S, Scenario
+from conformance.clients.scenario import Scenario
+from tests.support.agents import Agent
 from tests.support.processes import HTTP_PORT
+from tests.support.programs import debian11
+from tests.support.waiting import wait_for
 
 ADDRESS = "127.0.21.4"
 PORT = 9090
@@ -116,7 +117,7 @@ def run(scenario: Scenario) -> None:
 
 def follow(scenario: Scenario, agent: Agent, one: int, two: int) -> None:
     """The steps."""
-    found = scenario.until("both services are found", lambda: len(seen := targets("found")) == 2 and seen)
+    found = wait_for(lambda: len(seen := targets("found")) == 2 and seen, "both services are found")
     labels = (found or {}).get("web1", {})
     for label, wanted in {
         "__address__": f"{ADDRESS}:{one}",
@@ -131,16 +132,15 @@ def follow(scenario: Scenario, agent: Agent, one: int, two: int) -> None:
         "__meta_consul_tagged_address_lan": ADDRESS,
         "__meta_consul_tags": ",blue,v1,",
     }.items():
-        scenario.note(f"label {label}", labels.get(label) == wanted, labels)
+        assert labels.get(label) == wanted, (f"label {label}", labels)
     wanted = {"web1": float(one), "web2": float(two)}
-    scenario.until("both are scraped", lambda: values('shown{job="found"}') == wanted, FOLLOW_S)
-    scenario.until("one has the tag that is asked for", lambda: list(targets("tagged")) == ["web1"], FOLLOW_S)
+    wait_for(lambda: values('shown{job="found"}') == wanted, "both are scraped")
+    wait_for(lambda: list(targets("tagged")) == ["web1"], "one has the tag that is asked for")
     register(agent, 2, two, "green", "blue")
-    scenario.until("the other gets it", lambda: set(targets("tagged")) == {"web1", "web2"}, FOLLOW_S)
-    agent.put("/v1/agent/service/deregister/web1")
-    scenario.until("one has gone", lambda: list(targets("found")) == ["web2"], FOLLOW_S)
-    scenario.until("it is scraped no more", lambda: "web1" not in values('up{job="found"}'), FOLLOW_S)
-    if scenario.checks.serves(agent, METRICS):
-        scenario.until("our own metrics are scraped", lambda: values('up{job="agent"}') == {"": 1.0}, FOLLOW_S)
-        size = 'consul_runtime_alloc_bytes{job="agent"}'
-        scenario.until("they have Consul's names", lambda: values(size).get("", 0) > 0, FOLLOW_S)
+    wait_for(lambda: set(targets("tagged")) == {"web1", "web2"}, "the other gets it")
+    agent.send("/v1/agent/service/deregister/web1")
+    wait_for(lambda: list(targets("found")) == ["web2"], "one has gone")
+    wait_for(lambda: "web1" not in values('up{job="found"}'), "it is scraped no more")
+    wait_for(lambda: values('up{job="agent"}') == {"": 1.0}, "our own metrics are scraped")
+    size = 'consul_runtime_alloc_bytes{job="agent"}'
+    wait_for(lambda: values(size).get("", 0) > 0, "they have Consul's names")

@@ -6,12 +6,13 @@ import json
 import tempfile
 from pathlib import Path
 
-from conformance.acl.peer import manage, ready
-from conformance.agents import Agent
+from conformance.acl.calls import manage, ready
 from conformance.clients.installs import go_program
 from conformance.clients.scenario import Scenario, token_with
 from tests.support.acl import DEFAULT_DENY
+from tests.support.agents import Agent
 from tests.support.processes import HTTP_PORT
+from tests.support.waiting import becomes
 
 ADDRESS = "127.0.21.6"
 RULES = """
@@ -62,7 +63,7 @@ def follow(scenario: Scenario, agent: Agent, log: Path) -> None:
         manage(agent, "PUT", "catalog/register", body)
 
     def finds(job: str, step: str, *wanted: str) -> None:
-        scenario.becomes(f"{job}: {step}", lambda: sorted(targets(log, job)), list(wanted))
+        becomes(lambda: sorted(targets(log, job)), list(wanted), f"{job}: {step}")
 
     register("db1", "test")
     register("web1", "live", "metrics", "v1")
@@ -74,7 +75,7 @@ def follow(scenario: Scenario, agent: Agent, log: Path) -> None:
     finds("tags and node_meta", "matching instances", "web1")
     labels = targets(log, "all")["web1"]
     wanted = {"dc": "dc1", "health": "passing", "metadata_env": "live", "service_metadata_team": "sales"}
-    scenario.note("labels", {name: labels[f"__meta_consul_{name}"] for name in wanted} == wanted, labels)
+    assert {name: labels[f"__meta_consul_{name}"] for name in wanted} == wanted, ("labels", labels)
 
     register("web2", "live", "metrics", status="critical")
     finds("health_filter", "an instance fails", "web1")

@@ -11,11 +11,11 @@ import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from conformance.acl.peer import LISTS, manage, ready, status
-from conformance.agents import Agent
+from conformance.acl.calls import LISTS, manage, ready, status
 from conformance.clients.installs import HERE, conda_programs, python_client
 from conformance.clients.scenario import Scenario
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.agents import Agent
 from tests.support.issuer import Issuer
 from tests.support.processes import HTTP_PORT
 
@@ -37,11 +37,11 @@ def life_cycle(scenario: Scenario, agent: Agent, issuer: Issuer, apply: Apply) -
 
     def may(step: str, secret: str, *wanted: int) -> None:
         found = status(agent, secret, "GET", "kv/shop/level"), status(agent, secret, "PUT", "kv/shop/other")
-        scenario.note(step, found == wanted, found)
+        assert found == wanted, (step, found)
 
     def applies(step: str, level: str, count: int) -> None:
         changes, output = apply(level)
-        scenario.note(step, changes == count, output[-1400:])
+        assert changes == count, (step, output[-1400:])
 
     ready(agent)
     before = sizes()
@@ -57,7 +57,7 @@ def life_cycle(scenario: Scenario, agent: Agent, issuer: Issuer, apply: Apply) -
     applies("a token that somebody deleted is the only change", "write", 1)
     may("and is there again", token()["SecretID"], 200, 200)
     apply("")
-    scenario.note("it removes all that it made", sizes() == before, sizes())
+    assert sizes() == before, ("it removes all that it made", sizes())
 
 
 def _run(folder: str, variables: Mapping[str, str], *words: str | Path) -> str:

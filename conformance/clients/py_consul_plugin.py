@@ -6,7 +6,6 @@ The name is replaced in the call and not by a tag, so that official images on th
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from functools import partialmethod
 from typing import Any
@@ -16,17 +15,6 @@ from docker.models.containers import Container, ContainerCollection
 
 PRESENTED = "1.22"
 """The nearest `present_version` to each version in the suite's list."""
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of the selected versions, and those that need no agent."""
-    known = set(sys.modules["conftest"].CONSUL_VERSIONS)
-    wanted = set(os.environ["SUITE_VERSIONS"].split()) or known
-    if unknown := wanted - known:
-        raise pytest.UsageError(f"no version {', '.join(sorted(unknown))}; the suite has {', '.join(sorted(known))}")
-    others = [item for item in items if any(version in item.name for version in known - wanted)]
-    config.hook.pytest_deselected(items=others)
-    items[:] = [item for item in items if item not in others]
 
 
 @pytest.fixture(scope="session", autouse=True)

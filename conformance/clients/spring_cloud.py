@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-from conformance.acl.peer import manage, ready
-from conformance.agents import Agent
+from conformance.acl.calls import manage, ready
 from conformance.clients.installs import SHORT_LIVED_JVM, java_class_path
 from conformance.clients.scenario import FOLLOW_S, Scenario, token_with
 from tests.support.acl import DEFAULT_DENY
+from tests.support.agents import Agent
 from tests.support.programs import program
-from tests.support.waiting import wait_for
+from tests.support.waiting import becomes, wait_for
 
 ADDRESS = "127.0.21.7"
 PORT = 8080
@@ -57,17 +57,17 @@ def run(scenario: Scenario) -> None:
             wait_for(lambda: process.poll() is not None or registered(), timeout_s=START_S, every_s=0.5, what="start")
             assert process.poll() is None, "the application has ended"
             found = [(row["ServiceTags"], row["ServiceMeta"]["team"]) for row in registered()]
-            scenario.note("it registers with tags and metadata", found == [(["blue"], "sales")], found)
+            assert found == [(["blue"], "sales")], ("it registers with tags and metadata", found)
             follow(scenario, agent)
             process.terminate()
-            scenario.becomes("it deregisters when it stops", registered, [])
+            becomes(registered, [], "it deregisters when it stops")
 
 
 def follow(scenario: Scenario, agent: Agent) -> None:
     """The steps while it runs."""
 
     def shows(step: str, path: str, *wanted: str) -> None:
-        scenario.becomes(step, lambda: ask(path), list(wanted))
+        becomes(lambda: ask(path), list(wanted), step)
 
     shows("its health check passes and it finds itself", "services/shop", f"http://{ADDRESS}:{PORT}")
     stock = {"Name": "stock", "Port": 81, "Check": {"TTL": "1h", "Status": "passing"}}

@@ -11,7 +11,7 @@ from conformance.differences.pair import LEADERS
 from conformance.differences.search import Search
 from conformance.differences.writes import Writer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig, record_property):

@@ -1,22 +1,17 @@
 """Bad input for the DNS server: every recorded message as it is, then mutations of them all.
 
-    scripts/fuzz_dns [--count 1000000 | --seconds 20] [--seed N]
-
 The server object is asked, without sockets, over UDP and TCP, with and without recursors, whose replies are mutated as
 well. A recorded malformed message must get the recorded reaction. Any message gets a reply that obeys the rules of
 docs/protocol/dns.md#limits and #sizes, or silence; never an exception, an error in the log, a task left behind, or
-memory that grows with the number of messages. Closes with 'N passed, N failed'; a failure names seed and message.
+memory that grows with the number of messages.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import random
 import resource
-import sys
-import time
 from pathlib import Path
 
 import dnslib
@@ -25,12 +20,10 @@ from conformance.dns.cases import CASES, Catalog, config_of, load, register
 from conformance.dns.replies import differences, intended, normalised, packet
 from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.errors import DialRefused
-from pyconsul_agent.interfaces.dns import server as server_module
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.prepared import BYTES_MAX
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.wire import dns
-from tests.support.memory_net import Clock, Recorder, run
+from tests.support.memory_net import Clock, Recorder
 
 PEER = ("192.0.2.7", 5353)
 RECURSOR = ("192.0.2.53", 53)
@@ -261,57 +254,16 @@ def resident_bytes() -> int:
     return pages * resource.getpagesize()
 
 
-async def mutate(run_: Run, count: int, seconds: float) -> tuple[int, int]:
-    """(messages, bytes that the process grew by after the first tenth)."""
+async def mutate(run_: Run, count: int) -> int:
+    """Send so many mutations; the bytes that the process grew by after the first tenth."""
     await run_.server._listen_udp("", 0)
-    began, number, first = time.monotonic(), 0, 0
-    end = began + seconds if seconds else float("inf")
-    while number < count and (now := time.monotonic()) < end and len(run_.problems) < REPORTED_MAX:
-        if not first and (number >= count // 10 or (seconds and now - began > seconds / 10)):
+    first = 0
+    for number in range(count):
+        if number == count // 10:
             gc.collect()
             first = resident_bytes()
         await run_.one(number)
-        number += 1
+        assert len(run_.problems) < REPORTED_MAX, run_.problems
     gc.collect()
-    grown = resident_bytes() - first if first else 0
-    server = run_.server
-    if server._in_work:
-        run_.problems.append(f"{len(server._in_work)} queries left in work")
-    return number, grown
-
-
-def main(arguments: list[str]) -> int:
-    """Run it."""
-    parser = argparse.ArgumentParser(
-        prog="scripts/fuzz_dns", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--count", type=int, default=1_000_000, help="mutated messages in all (1000000)")
-    parser.add_argument("--seconds", type=float, default=0.0, help="stop after so long (never)")
-    parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(2**32))
-    options = parser.parse_args(arguments)
-    passed = failed = 0
-
-    def note(step: str, problems: list[str]) -> None:
-        nonlocal passed, failed
-        passed, failed = passed + (not problems), failed + bool(problems)
-        print(f"{'FAIL' if problems else 'ok  '} {step}", *problems[:REPORTED_MAX], sep="\n     ", flush=True)
-
-    for name in RECORDED:
-        note(f"recorded {name}", run(replay(name)))
-    server_module.QUERY_DEADLINE_S = 5.0  # virtual seconds
-    seeds, catalog = recorded_queries(), filled()
-    recursing = DNSConfig(recursors=(RECURSOR,), recursor_timeout_s=0.5)
-    for label, config in (("without recursors", DNSConfig(alt_domain="alt.consul.")), ("with recursors", recursing)):
-        run_ = Run(options.seed, catalog, config, seeds)
-        number, grown = run(mutate(run_, options.count // 2, options.seconds / 2))
-        note(f"{number} mutated messages {label}, seed {options.seed}", run_.problems)
-        kept = run_.server._prepared
-        good = grown <= GROWTH_BYTES_MAX + kept.kept_bytes and kept.kept_bytes <= BYTES_MAX
-        told = f"grown by {grown / 2**20:.1f} MiB, {len(kept)} questions kept in {kept.kept_bytes / 2**20:.1f} MiB"
-        note(told, [] if good else ["that is growth"])
-    print(f"{passed} passed, {failed} failed", flush=True)
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    assert not run_.server._in_work
+    return resident_bytes() - first

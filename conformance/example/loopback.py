@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO
 
 from conformance.example.backend import CLASSIC, IMAGE_CONFIG, REPOSITORY, Missing, Ports, Row, Stopped
+from tests.support.waiting import SLOWNESS
 
 OVERTIME_S = 30.0
 """How long a stop may take before the process is killed."""
@@ -41,7 +42,7 @@ class Loopback:
     """
 
     title = "processes on loopback addresses"
-    stop_s = OVERTIME_S
+    stop_s = 10.0 * SLOWNESS
 
     def __init__(
         self,

@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 import time
 
-from conformance.agents import Agent, cluster, member_status
 from conformance.gossip.lan import KEY, OTHER_KEY, Start
-from conformance.gossip.views import FAST, START_S, NamedChecks, Program, all_see, statuses
+from conformance.gossip.views import FAST, START_S, Program, all_see, statuses
+from tests.support.agents import Agent, cluster, member_status
 from tests.support.processes import OURS
+from tests.support.waiting import wait_for
 
 SERVER = ("-server", "-bootstrap-expect=1")
 NOBODY = "nobody"
@@ -30,20 +31,24 @@ SHORT = '-hcl=advertise_reconnect_timeout = "1s"'
 REAPED_S = 45.0
 
 
-def joining(checks: NamedChecks, real: Program, net: str) -> None:
+def joining(real: Program, net: str) -> None:
     """All of it."""
-    with cluster(checks) as start:
+    with cluster() as start:
         lines = give_up_begin(start, real, net)
         late = patient(start, real, net)
-        reaped_begin = reconnect_timeout(checks, start, net)
-        give_up_end(checks, lines)
-        checks.until(
-            "ours joins by retry-join a real agent that came later", lambda: sees(late[0], "late-real1"), START_S
+        reaped_begin = reconnect_timeout(start, net)
+        give_up_end(lines)
+        wait_for(
+            lambda: sees(late[0], "late-real1"),
+            "ours joins by retry-join a real agent that came later",
+            timeout_s=START_S,
         )
-        checks.until("a real agent joins ours that came later", lambda: sees(late[1], "late-ours1"), START_S)
-        keyring_files(checks, start, real, net)
+        wait_for(lambda: sees(late[1], "late-ours1"), "a real agent joins ours that came later", timeout_s=START_S)
+        keyring_files(start, real, net)
         watcher, name = reaped_begin
-        checks.until(f"{name} is forgotten {REAPED_S:.0f} s after its end", lambda: _forgot(watcher, name), REAPED_S)
+        wait_for(
+            lambda: _forgot(watcher, name), f"{name} is forgotten {REAPED_S:.0f} s after its end", timeout_s=REAPED_S
+        )
 
 
 def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agent, Agent]]:
@@ -57,22 +62,22 @@ def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agen
     return pairs
 
 
-def give_up_end(checks: NamedChecks, pairs: list[tuple[str, Agent, Agent]]) -> None:
+def give_up_end(pairs: list[tuple[str, Agent, Agent]]) -> None:
     """They end alike."""
     for step, ours, theirs in pairs:
         code = theirs.ended()
-        checks.equal(f"{step}: ours ends with the real one's exit code", ours.ended(), code)
+        assert ours.ended() == code, f"{step}: ours ends with the real one's exit code"
         _, text, attempts = GIVE_UP[step]
-        checks.equal(f"{step}: the exit code is 1", code, 1)
+        assert code == 1, f"{step}: the exit code is 1"
         for agent in (ours, theirs):
             said = [line for line in agent.log_lines() if text and text in line]
             if text:
                 tried = sum(") joining" in line for line in agent.log_lines())
-                checks.equal(f"{step}: {agent.name} tries {attempts} times", tried, attempts)
-                checks.note(
+                assert tried == attempts, f"{step}: {agent.name} tries {attempts} times"
+                assert any(f"agent: {text} retry exhausted, exiting" in line for line in said), (
                     f"{step}: {agent.name} says that its attempts are used up",
-                    any(f"agent: {text} retry exhausted, exiting" in line for line in said), agent.log_lines()[-5:],
-                )  # fmt: skip
+                    agent.log_lines()[-5:],
+                )
 
 
 def patient(start: Start, real: Program, net: str) -> tuple[Agent, Agent]:
@@ -91,13 +96,13 @@ def sees(agent: Agent, name: str) -> bool:
     return member_status(agent, name) == "alive"
 
 
-def reconnect_timeout(checks: NamedChecks, start: Start, net: str) -> tuple[Agent, str]:
+def reconnect_timeout(start: Start, net: str) -> tuple[Agent, str]:
     """A client that wants to be forgotten early is killed; (who watches, its name)."""
     watcher = start(OURS, "watcher", f"{net}.6", *SERVER, FAST)
     client = start(OURS, "short", f"{net}.7", f"-retry-join={net}.6", "-retry-interval=1s", SHORT)
-    all_see(checks, [watcher], "short", "alive")
-    tags = {row["Name"]: row["Tags"] for row in watcher.get("/v1/agent/members") or ()}
-    checks.equal("a client advertises its reconnect timeout", tags.get("short", {}).get("rc_tm"), "1s")
+    all_see([watcher], "short", "alive")
+    tags = {row["Name"]: row["Tags"] for row in watcher.peek("/v1/agent/members") or ()}
+    assert tags.get("short", {}).get("rc_tm") == "1s", "a client advertises its reconnect timeout"
     client.kill()
     return watcher, "short"
 
@@ -106,29 +111,34 @@ def _forgot(watcher: Agent, name: str) -> bool:
     return bool(seen := statuses(watcher)) and name not in seen
 
 
-def keyring_files(checks: NamedChecks, start: Start, real: Program, net: str) -> None:
+def keyring_files(start: Start, real: Program, net: str) -> None:
     """A file that is there wins over -encrypt, and the log says so; files of the first start are alike."""
     warning = "keyring doesn't include key provided with -encrypt, using keyring"
     texts = []
     for program, name, address in ((OURS, "keys-ours", f"{net}.8"), (real, "keys-real", f"{net}.9")):
         first = start(program, name, address, *SERVER, f"-encrypt={KEY}")
-        checks.until(f"{name} runs", lambda a=first: a.get("/v1/agent/self"), START_S)
+        wait_for(lambda a=first: a.peek("/v1/agent/self"), f"{name} runs", timeout_s=START_S)
         first.kill()
-        folder = first.log_path.parent / f"data-{name}" / "serf"
+        folder = first.data_dir / "serf"
         files = {path.name: path for path in folder.glob("*.keyring")}
-        checks.equal(f"{name} has both keyring files", sorted(files), ["local.keyring", "remote.keyring"])
+        assert sorted(files) == ["local.keyring", "remote.keyring"], f"{name} has both keyring files"
         texts.append({path.name: (path.read_text(), oct(path.stat().st_mode & 0o777)) for path in files.values()})
         second = start(program, name, address, *SERVER, f"-encrypt={OTHER_KEY}")
-        checks.until(
-            f"{name} says that the file wins", lambda a=second: any(warning in line for line in a.log_lines()), START_S
+        wait_for(
+            lambda a=second: any(warning in line for line in a.log_lines()),
+            f"{name} says that the file wins",
+            timeout_s=START_S,
         )
-        checks.until(
-            f"{name} runs with the file's key", lambda a=second: _keys(a) == {KEY}, START_S, lambda a=second: _keys(a)
+        wait_for(
+            lambda a=second: _keys(a) == {KEY},
+            f"{name} runs with the file's key",
+            timeout_s=START_S,
+            detail=lambda a=second: _keys(a),
         )
         second.kill()
-    checks.equal("keyring files of the first start are equal", texts[0], texts[1])
+    assert texts[0] == texts[1], "keyring files of the first start are equal"
 
 
 def _keys(agent: Agent) -> set[str]:
-    rows = agent.get("/v1/operator/keyring") or ()
+    rows = agent.peek("/v1/operator/keyring") or ()
     return {key for row in rows for key in row["Keys"] if re.fullmatch(r"[A-Za-z0-9+/=]+", key)}

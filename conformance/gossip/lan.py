@@ -11,14 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from conformance.agents import Agent, cluster, member_status
 from conformance.gossip.views import (
     EVENT_S,
     FAILURE_S,
     FAST,
     KEY_ATTEMPTS,
     START_S,
-    NamedChecks,
     Program,
     Traffic,
     all_see,
@@ -35,8 +33,9 @@ from conformance.gossip.views import (
     rotate,
     statuses,
 )
+from tests.support.agents import Agent, cluster, member_status
 from tests.support.processes import OURS
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_for
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 OTHER_KEY = base64.b64encode(bytes(range(100, 116))).decode()
@@ -47,11 +46,11 @@ STRANGER_S = 4.0
 Start = Callable[..., Agent]
 
 
-def lan(checks: NamedChecks, real: Program, net: str, key: str = "") -> None:
+def lan(real: Program, net: str, key: str = "") -> None:
     """All of it; `net` is the /24 that the agents live in ("127.0.40")."""
     secret = [f"-encrypt={key}"] if key else []
     joins = [f"-retry-join={net}.1", f"-retry-join={net}.11", "-retry-interval=1s", FAST]
-    with cluster(checks) as start:
+    with cluster() as start:
         makes = {"ours": (OURS, 0), "real": (real, 10)}
 
         def agent(name: str, *more: str) -> Agent:
@@ -62,25 +61,23 @@ def lan(checks: NamedChecks, real: Program, net: str, key: str = "") -> None:
         ours = [agent("ours1", *expect), agent("ours2"), agent("ours3")]
         theirs = [agent("real1", *expect), agent("real2"), agent("real3")]
         everybody = [*ours, *theirs]
-        one_view(checks, everybody, [a.name for a in everybody])
-        have_leader(checks, everybody)
-        events_reach_all(checks, everybody)
-        strangers(checks, start, real, net, everybody, [*secret, *joins])
+        one_view(everybody, [a.name for a in everybody])
+        have_leader(everybody)
+        events_reach_all(everybody)
+        strangers(start, real, net, everybody, [*secret, *joins])
         if key:
-            change_keys(checks, real, ours, theirs)
-        never_failed(checks, everybody, "while all were well")
-        distances(checks, real, ours, theirs)
+            change_keys(real, ours, theirs)
+        never_failed(everybody, "while all were well")
+        distances(real, ours, theirs)
         servers = [ours[0], theirs[0]]
-        crash(checks, [*servers, ours[2], theirs[2]], [ours[1], theirs[1]])
-        again = come_back(checks, start, real, [ours[1], theirs[1]], servers, bool(key))
-        crash(checks, [*servers, *again], [ours[2], theirs[2]])
-        force_leave(checks, real, *servers, ours[2], theirs[2])
-        leave(checks, servers, again)
+        crash([*servers, ours[2], theirs[2]], [ours[1], theirs[1]])
+        again = come_back(start, real, [ours[1], theirs[1]], servers, bool(key))
+        crash([*servers, *again], [ours[2], theirs[2]])
+        force_leave(real, *servers, ours[2], theirs[2])
+        leave(servers, again)
 
 
-def strangers(
-    checks: NamedChecks, start: Start, real: Program, net: str, everybody: Sequence[Agent], options: list[str]
-) -> None:
+def strangers(start: Start, real: Program, net: str, everybody: Sequence[Agent], options: list[str]) -> None:
     """Agents that come with a name that another living one has change nothing, whichever make they are."""
     before = pool(everybody[0])
     mine = start(OURS, "stranger-ours", f"{net}.21", *options, "-node=real3")
@@ -92,48 +89,48 @@ def strangers(
 
     for agent in (everybody[0], everybody[3]):
         for name in ("ours3", "real3"):
-            checks.until(f"{agent.name} tells of the conflict over {name}", lambda a=agent, n=name: told(a, n), START_S)
+            wait_for(
+                lambda a=agent, n=name: told(a, n), f"{agent.name} tells of the conflict over {name}", timeout_s=START_S
+            )
     time.sleep(STRANGER_S)
     for agent in everybody:
-        checks.equal(f"a stranger with a taken name changes nothing for {agent.name}", pool(agent), before)
+        assert pool(agent) == before, f"a stranger with a taken name changes nothing for {agent.name}"
     for stranger in (mine, other):
         stranger.kill()
 
 
-def change_keys(checks: NamedChecks, real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
+def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """There and back, from our side and from theirs, with events all the while."""
     everybody, us, them = [*ours, *theirs], ours[0], theirs[0]
     with Traffic(everybody) as traffic:
-        rotate(checks, KEY, OTHER_KEY, {
+        rotate(KEY, OTHER_KEY, {
             "install": key_by_http(us), "use": key_by_command(them, real), "remove": key_by_command(us, OURS),
         })  # fmt: skip
         for server in (us, them):
-            checks.equal(
-                f"{server.name} lists the new key of all", keys_of(server).get("LAN dc1"), {OTHER_KEY: 6, "members": 6}
+            assert keys_of(server).get("LAN dc1") == {OTHER_KEY: 6, "members": 6}, (
+                f"{server.name} lists the new key of all"
             )
-        rotate(checks, OTHER_KEY, KEY, {
+        rotate(OTHER_KEY, KEY, {
             "install": key_by_command(us, real), "use": key_by_http(us), "remove": key_by_http(them),
         })  # fmt: skip
         for server in (us, them):
-            checks.equal(
-                f"{server.name} lists the old key again", keys_of(server).get("LAN dc1"), {KEY: 6, "members": 6}
-            )
-    traffic.arrived(checks, everybody)
-    never_failed(checks, everybody, "while keys changed")
+            assert keys_of(server).get("LAN dc1") == {KEY: 6, "members": 6}, f"{server.name} lists the old key again"
+    traffic.arrived(everybody)
+    never_failed(everybody, "while keys changed")
     for server in (us, them):
         good, detail = key_by_http(server)("remove", KEY)
-        checks.note(f"{server.name} refuses to remove the key in use", not good, detail)
+        assert not good, (f"{server.name} refuses to remove the key in use", detail)
 
 
-def distances(checks: NamedChecks, real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
+def distances(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """Network coordinates of both makes can be compared, at both makes and by both commands."""
     for server in (ours[0], theirs[0]):
-        near_each_other(checks, server, real, "ours2", "real2")
-        near_each_other(checks, server, real, "ours2", "ours3")
-        near_each_other(checks, server, real, "ours1", "real1")
+        near_each_other(server, real, "ours2", "real2")
+        near_each_other(server, real, "ours2", "ours3")
+        near_each_other(server, real, "ours1", "real1")
 
 
-def leave(checks: NamedChecks, watchers: Sequence[Agent], leavers: Sequence[Agent]) -> None:
+def leave(watchers: Sequence[Agent], leavers: Sequence[Agent]) -> None:
     """Two leave at once and are left for all."""
     codes: dict[str, int | None] = {}
     took: dict[str, float] = {}
@@ -148,24 +145,23 @@ def leave(checks: NamedChecks, watchers: Sequence[Agent], leavers: Sequence[Agen
         thread.start()
     for thread in threads:
         thread.join()
-    checks.equal(f"{names(leavers)} leave with exit code 0", set(codes.values()), {0})
-    checks.say("leave took " + ", ".join(f"{name} {seconds:.1f} s" for name, seconds in took.items()))
+    assert set(codes.values()) == {0}, f"{names(leavers)} leave with exit code 0"
+    print("leave took " + ", ".join(f"{name} {seconds:.1f} s" for name, seconds in took.items()))
     for agent in leavers:
-        all_see(checks, watchers, agent.name, "left", EVENT_S)
+        all_see(watchers, agent.name, "left", EVENT_S)
 
 
-def crash(checks: NamedChecks, watchers: Sequence[Agent], victims: Sequence[Agent]) -> None:
+def crash(watchers: Sequence[Agent], victims: Sequence[Agent]) -> None:
     """Killed with -9; failed for all."""
     began = time.monotonic()
     for agent in victims:
         agent.kill()
     for agent in victims:
-        all_see(checks, watchers, agent.name, "failed", FAILURE_S)
-    checks.say(f"{names(victims)} were failed for {names(watchers)} after {time.monotonic() - began:.1f} s")
+        all_see(watchers, agent.name, "failed", FAILURE_S)
+    print(f"{names(victims)} were failed for {names(watchers)} after {time.monotonic() - began:.1f} s")
 
 
 def come_back(
-    checks: NamedChecks,
     start: Start,
     real: Program,
     gone: Sequence[Agent],
@@ -179,32 +175,32 @@ def come_back(
     for program, old in ((real, other), (OURS, mine)):
         agent = start(program, old.name, old.address, FAST)
         again.append(agent)
-        all_see(checks, [*watchers, agent], agent.name, "alive")
-        checks.until(
-            f"{agent.name} found {names(watchers)} by its snapshot",
+        all_see([*watchers, agent], agent.name, "alive")
+        wait_for(
             lambda a=agent: all(member_status(a, watcher.name) == "alive" for watcher in watchers),
-            FAILURE_S,
+            f"{agent.name} found {names(watchers)} by its snapshot",
+            timeout_s=FAILURE_S,
         )
-        checks.until(
-            f"{agent.name} re-joined by its snapshot", lambda a=agent: _said(a, "Re-joined to previously known node")
+        wait_for(
+            lambda a=agent: _said(a, "Re-joined to previously known node"), f"{agent.name} re-joined by its snapshot"
         )
     # 1.8.7 looks only at its configuration for this line, later versions ask the pool.
     banners = [line for line in again[1].log_lines() if " Encrypt: Gossip:" in line]
     word = f"Gossip: {'true' if encrypted else 'false'},"
-    checks.note(f"the screen of {mine.name} says '{word}'", word in banners[-1], banners)
+    assert word in banners[-1], (f"the screen of {mine.name} says '{word}'", banners)
     return again
 
 
-def force_leave(checks: NamedChecks, real: Program, us: Agent, them: Agent, mine: Agent, other: Agent) -> None:
+def force_leave(real: Program, us: Agent, them: Agent, mine: Agent, other: Agent) -> None:
     """Of failed members of either make, from either side, with and without -prune."""
     code, output = us.command(OURS, "force-leave", other.name)
-    checks.note(f"our force-leave of {other.name}", code == 0, output)
-    all_see(checks, [us, them], other.name, "left", EVENT_S)
-    prune(checks, mine.name, {them: real, us: OURS})
-    prune(checks, other.name, {us: OURS, them: real})
+    assert code == 0, (f"our force-leave of {other.name}", output)
+    all_see([us, them], other.name, "left", EVENT_S)
+    prune(mine.name, {them: real, us: OURS})
+    prune(other.name, {us: OURS, them: real})
 
 
-def prune(checks: NamedChecks, name: str, at: dict[Agent, Program]) -> None:
+def prune(name: str, at: dict[Agent, Program]) -> None:
     """Asked of the first, and again where it is still listed: who misses the word is told by nobody else."""
 
     def listed() -> list[Agent]:
@@ -213,10 +209,10 @@ def prune(checks: NamedChecks, name: str, at: dict[Agent, Program]) -> None:
     for _ in range(KEY_ATTEMPTS):
         for agent in listed()[:1]:
             code, output = agent.command(at[agent], "force-leave", "-prune", name)
-            checks.note(f"force-leave -prune of {name} at {agent.name}", code == 0, output)
+            assert code == 0, (f"force-leave -prune of {name} at {agent.name}", output)
         if until(lambda: not listed(), PRUNED_S):
             break
-    checks.equal(f"nobody lists {name} any more", [agent.name for agent in listed()], [])
+    assert [agent.name for agent in listed()] == [], f"nobody lists {name} any more"
 
 
 def _said(agent: Agent, text: str) -> bool:

@@ -11,15 +11,17 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from conformance.gossip.serf_peer import PrintLog, collect, until
-from conformance.gossip.views import ARRIVAL_S, EVENT_S, FAILURE_S, KEY_ATTEMPTS, START_S, NamedChecks, few_missed
+from conformance.gossip.views import ARRIVAL_S, EVENT_S, FAILURE_S, KEY_ATTEMPTS, START_S, few_missed
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
+from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool, Subscription
 from pyconsul_agent.serf.config import SerfConfig
+from pyconsul_agent.serf.effects import QueryReceived
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.keyring import Keyring
+from tests.support.memory_net import Recorder
+from tests.support.waiting import eventually
 
 PORT, RPC_PORT = 7946, 7373
 STRANGER_S = 30.0
@@ -31,19 +33,12 @@ OTHER_KEY = bytes(range(50, 82))
 View = dict[str, tuple[str, str, tuple[tuple[str, str], ...]]]
 
 
-class QuietLog(PrintLog):
-    """A pool's warnings are expected here."""
-
-    def event(self, name: str, /, **fields: object) -> None:
-        """Not shown."""
-
-    def _nothing(self, message: str, **pairs: object) -> None:
-        """Not shown."""
-
-    trace = debug = info = warn = error = _nothing
-
-    def named(self, name: str) -> QuietLog:
-        return self
+async def collect(subscription: Subscription, into: list[object], pool: GossipPool) -> None:
+    """Remember events, answer queries."""
+    async for event in subscription:
+        into.append(event)
+        if isinstance(event, QueryReceived):
+            pool.respond(event, b"0.42 " + event.payload)
 
 
 @dataclass
@@ -74,7 +69,7 @@ class Serf:
                 "-log-level=debug", "-event-handler=query:echo=cat", f"-snapshot={self.folder / self.name}.snapshot",
                 *more, stdout=log, stderr=log, stdin=asyncio.subprocess.DEVNULL,
             )  # fmt: skip
-        await until(self._has_started, START_S)
+        await eventually(self._has_started, START_S)
         return self
 
     async def _has_started(self) -> bool:
@@ -140,7 +135,7 @@ class Ours:
             serf=SerfConfig(leave_propagate_delay_s=1.0), keyring=Keyring((self.key,)) if self.key else None,
             snapshot_path=str(self.folder / f"{self.name}.snapshot"),
         )  # fmt: skip
-        self.pool = GossipPool(self.env, QuietLog(), options)
+        self.pool = GossipPool(self.env, Recorder(), options)
         await self.pool.start()
         self.collector = asyncio.create_task(collect(self.pool.subscribe(), self.heard, self.pool))
         return self
@@ -166,7 +161,6 @@ class Ours:
 class Scene:
     """All six."""
 
-    checks: NamedChecks
     ours: list[Ours]
     theirs: list[Serf]
 
@@ -176,28 +170,24 @@ class Scene:
         return [*self.ours, *self.theirs]
 
     async def agree(self, step: str, look: Callable[[View], bool], who: list[Ours | Serf], timeout_s: float) -> None:
-        """Count whether something holds in everybody's view."""
+        """Assert that something holds in everybody's view."""
 
         async def holds() -> bool:
             return all([look(await member.view()) for member in who])
 
-        good = await until(holds, timeout_s)
-        self.checks.note(step, good, "" if good else [(m.name, await m.view()) for m in who])
+        good = await eventually(holds, timeout_s)
+        assert good, (step, "" if good else [(m.name, await m.view()) for m in who])
 
     async def status(self, name: str, status: str, who: list[Ours | Serf], timeout_s: float = FAILURE_S) -> None:
-        """Count whether a member gets that status for all of `who`."""
+        """Assert that a member gets that status for all of `who`."""
         await self.agree(
             f"{name} is {status} for {', '.join(m.name for m in who)}",
             lambda view: view.get(name, ("",))[0] == status, who, timeout_s,
         )  # fmt: skip
 
 
-def serf(checks: NamedChecks, binary: str, net: str, key: bytes | None = None) -> None:
+async def serf(binary: str, net: str, key: bytes | None) -> None:
     """All of it; `net` is the /24 that the members live in."""
-    asyncio.run(_serf(checks, binary, net, key))
-
-
-async def _serf(checks: NamedChecks, binary: str, net: str, key: bytes | None) -> None:
     with tempfile.TemporaryDirectory(prefix="conformance-") as name:
         async with AsyncExitStack() as stack:
             folder, env = Path(name), real_env()
@@ -210,7 +200,7 @@ async def _serf(checks: NamedChecks, binary: str, net: str, key: bytes | None) -
                     await member.start()
                 stack.push_async_callback(member.kill)
             secret = [f"-encrypt={base64.b64encode(key).decode()}"] if key else []
-            scene = Scene(checks, ours, theirs)
+            scene = Scene(ours, theirs)
             await live(scene, secret)
             if key:
                 await change_keys(scene, key)
@@ -220,7 +210,7 @@ async def _serf(checks: NamedChecks, binary: str, net: str, key: bytes | None) -
 
 async def live(scene: Scene, secret: list[str]) -> None:
     """Join in all ways, tags, events, queries, distances."""
-    checks, ours, theirs = scene.checks, scene.ours, scene.theirs
+    ours, theirs = scene.ours, scene.theirs
     await theirs[0].start(*secret, "-tag", "role=db")
     await ours[0].pool.join([theirs[0].where])
     await theirs[1].start(*secret, "-tag", "role=db", f"-join={ours[0].where}")
@@ -245,22 +235,22 @@ async def live(scene: Scene, secret: list[str]) -> None:
     fired = [f"from-{member.name}" for member in scene.everybody]
     for member in scene.everybody:
         hears: Callable[[str], bool] = member.has_heard if isinstance(member, Ours) else member.said
-        good = await until(lambda h=hears: all(h(name) for name in fired), EVENT_S)
-        checks.note(f"{member.name} hears the events of all", good, [name for name in fired if not hears(name)])
+        good = await eventually(lambda h=hears: all(h(name) for name in fired), EVENT_S)
+        assert good, (f"{member.name} hears the events of all", [name for name in fired if not hears(name)])
     await queries(scene)
-    await distances(checks, ours[0], theirs[0])
+    await distances(ours[0], theirs[0])
 
 
-async def distances(checks: NamedChecks, mine: Ours, other: Serf) -> None:
+async def distances(mine: Ours, other: Serf) -> None:
     """Each learns the other's coordinate when it is that one's turn to be probed."""
 
     async def knows() -> bool:
         rtt = await other.command("rtt", mine.name, other.name)
         return "rtt: " in rtt and " ms" in rtt
 
-    checks.note("serf knows the distance to ours", await until(knows, EVENT_S))
-    near = await until(lambda: mine.pool.cached_coordinate(other.name) is not None, EVENT_S)
-    checks.note("we know serf's coordinate", near)
+    assert await eventually(knows, EVENT_S), "serf knows the distance to ours"
+    near = await eventually(lambda: mine.pool.cached_coordinate(other.name) is not None, EVENT_S)
+    assert near, "we know serf's coordinate"
 
 
 async def queries(scene: Scene) -> None:
@@ -272,7 +262,7 @@ async def queries(scene: Scene) -> None:
             if "Total Responses: 6" in output and "Total Acks: 6" in output:
                 break
         good = all(f"Response from '{m.name}': " in output for m in scene.everybody) and "Total Acks: 6" in output
-        scene.checks.note(f"serf's query with {relay} relays is answered by all six", good, output)
+        assert good, (f"serf's query with {relay} relays is answered by all six", output)
         answers: dict[str, bytes] = {}
         for _ in range(KEY_ATTEMPTS):
             answers |= {
@@ -281,12 +271,12 @@ async def queries(scene: Scene) -> None:
             if len(answers) == 6:
                 break
         wanted = {m.name: b"0.42 please" if isinstance(m, Ours) else b"please" for m in scene.everybody}
-        scene.checks.equal(f"our query with {relay} relays is answered by all six", answers, wanted)
+        assert answers == wanted, f"our query with {relay} relays is answered by all six"
 
 
 async def change_keys(scene: Scene, key: bytes) -> None:
     """There from our side, back from theirs, while events flow."""
-    checks, us, them = scene.checks, scene.ours[0].pool, scene.theirs[0]
+    us, them = scene.ours[0].pool, scene.theirs[0]
     over, fired = asyncio.Event(), 0
 
     async def traffic() -> None:
@@ -302,37 +292,37 @@ async def change_keys(scene: Scene, key: bytes) -> None:
             outcome = await us.key_operation(operation, changed)
             if not outcome.error:
                 break
-        checks.note(f"all six obey our {operation}", not outcome.error, outcome)
+        assert not outcome.error, (f"all six obey our {operation}", outcome)
     text = {k: base64.b64encode(k).decode() for k in (key, OTHER_KEY)}
     for _ in range(KEY_ATTEMPTS):
         output = await them.command("keys", "-list")
         if "nodes reported success" not in output:
             break
-    checks.note("serf lists the new key of all six", f"{text[OTHER_KEY]} [6/6]" in " ".join(output.split()), output)
+    assert f"{text[OTHER_KEY]} [6/6]" in " ".join(output.split()), ("serf lists the new key of all six", output)
     for word, changed in (("install", key), ("use", key), ("remove", OTHER_KEY)):
         for _ in range(KEY_ATTEMPTS):
             output = await them.command("keys", f"-{word}={text[changed]}")
             if "uccessfully" in output:
                 break
-        checks.note(f"all six obey serf's {word}", "uccessfully" in output, output)
+        assert "uccessfully" in output, (f"all six obey serf's {word}", output)
     over.set()
     await task
     rings = [member.pool.keyring for member in scene.ours]
-    checks.note("ours are back at the first key", all(r is not None and r.keys == (key,) for r in rings), rings)
+    assert all(r is not None and r.keys == (key,) for r in rings), ("ours are back at the first key", rings)
     all_fired = {f"traffic-{n}" for n in range(fired)}
     for member in (*scene.ours[1:], *scene.theirs):
         hears: Callable[[str], bool] = member.has_heard if isinstance(member, Ours) else member.said
-        await until(lambda h=hears: all(h(name) for name in all_fired), ARRIVAL_S)
-        few_missed(checks, member.name, all_fired, {name for name in all_fired if hears(name)})
+        await eventually(lambda h=hears: all(h(name) for name in all_fired), ARRIVAL_S)
+        few_missed(member.name, all_fired, {name for name in all_fired if hears(name)})
     failed = [m.name for m in scene.theirs if m.said("EventMemberFailed")]
-    checks.equal("serf took nobody for failed while keys changed", failed, [])
+    assert failed == [], "serf took nobody for failed while keys changed"
 
 
 async def stranger(scene: Scene, newcomer: Serf, secret: list[str]) -> None:
     """A serf with the name of one of ours asks who is right, is told, and ends."""
     await newcomer.start(*secret, f"-join={scene.theirs[0].where}")
-    gone = await until(lambda: newcomer.has_ended or newcomer.said("minority in name conflict"), STRANGER_S)
-    scene.checks.note("a serf with a taken name is outvoted and ends", gone)
+    gone = await eventually(lambda: newcomer.has_ended or newcomer.said("minority in name conflict"), STRANGER_S)
+    assert gone, "a serf with a taken name is outvoted and ends"
     await newcomer.kill()
     where = scene.ours[2].where
     await scene.agree(
@@ -354,7 +344,7 @@ async def part(scene: Scene, secret: list[str]) -> None:
 
     await crash(scene, [ours[2], theirs[2]], back)
     output = await theirs[0].command("force-leave", "ours3")
-    scene.checks.note("serf forces ours3 to leave", "Error" not in output, output)
+    assert "Error" not in output, ("serf forces ours3 to leave", output)
     await scene.status("ours3", "left", back, EVENT_S)
     for name in ("serf3", "ours3"):
         await prune(scene, name, back)
@@ -382,7 +372,7 @@ async def prune(scene: Scene, name: str, watchers: list[Ours | Serf]) -> None:
                 await member.pool.force_leave(name, prune=True)
             else:
                 await member.command("force-leave", "-prune", name)
-        if not asked or await until(lambda: _none_lists(name, watchers), PRUNED_S):
+        if not asked or await eventually(lambda: _none_lists(name, watchers), PRUNED_S):
             break
     await scene.agree(f"all have forgotten {name}", lambda view: bool(view) and name not in view, watchers, FAILURE_S)
 

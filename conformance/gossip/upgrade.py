@@ -13,17 +13,17 @@ import time
 from contextlib import AsyncExitStack
 from itertools import product
 
-from conformance.agents import Agent, cluster
 from conformance.gossip.lan import KEY
-from conformance.gossip.serf import QuietLog
-from conformance.gossip.views import FAST, START_S, NamedChecks, Program, all_see, have_leader, never_failed, one_view
+from conformance.gossip.views import FAST, START_S, Program, all_see, have_leader, never_failed, one_view
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
 from pyconsul_agent.serf.consul import AgentTags, client_tags
 from pyconsul_agent.swim.keyring import Keyring
+from tests.support.agents import Agent, cluster
+from tests.support.memory_net import Recorder
 from tests.support.processes import LAN_PORT, OURS
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_for
 
 COMBINATIONS = tuple(product((True, False), repeat=2))
 """(verify_incoming, verify_outgoing)."""
@@ -46,19 +46,21 @@ def word(incoming: bool, outgoing: bool) -> str:
 # --- pairs ------------------------------------------------------------------------------------------------------------
 
 
-def verify_matrix(checks: NamedChecks, real: Program, net: str) -> None:
+def verify_matrix(real: Program, net: str) -> None:
     """All sixteen pairs, asked from either side."""
-    with cluster(checks) as start:
+    with cluster() as start:
         agents = {
             pair: start(real, f"real-{pair[0]:d}{pair[1]:d}", f"{net}.{30 + number}", *flags(*pair))
             for number, pair in enumerate(COMBINATIONS)
         }
         for pair, agent in agents.items():
-            checks.until(f"the real agent with {word(*pair)} runs", lambda a=agent: a.get("/v1/agent/self"), START_S)
-        asyncio.run(_pairs(checks, net, agents))
+            wait_for(
+                lambda a=agent: a.peek("/v1/agent/self"), f"the real agent with {word(*pair)} runs", timeout_s=START_S
+            )
+        asyncio.run(_pairs(net, agents))
 
 
-async def _pairs(checks: NamedChecks, net: str, agents: dict[tuple[bool, bool], Agent]) -> None:
+async def _pairs(net: str, agents: dict[tuple[bool, bool], Agent]) -> None:
     env = real_env()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(env.blocking.close)
@@ -68,7 +70,7 @@ async def _pairs(checks: NamedChecks, net: str, agents: dict[tuple[bool, bool], 
                 name=f"ours-{number}", tags=tags, bind_host=f"{net}.{100 + number}", bind_port=LAN_PORT,
                 keyring=Keyring((base64.b64decode(KEY),)), verify_incoming=ours[0], verify_outgoing=ours[1],
             )  # fmt: skip
-            pool = GossipPool(env, QuietLog(), options)
+            pool = GossipPool(env, Recorder(), options)
             await pool.start()
             stack.push_async_callback(pool.stop)
             wanted = _understand(ours, theirs) and _understand(theirs, ours)
@@ -78,10 +80,10 @@ async def _pairs(checks: NamedChecks, net: str, agents: dict[tuple[bool, bool], 
                 joined = await pool.join([f"{agent.address}:{LAN_PORT}"]) == 1
             except NetError:
                 joined = False
-            checks.equal(f"{step}, asked by us", joined, wanted)
+            assert joined == wanted, f"{step}, asked by us"
             path = f"/v1/agent/join/{options.bind_host}"
             answer = await asyncio.to_thread(agent.request, "PUT", path)
-            checks.equal(f"{step}, asked by them", answer.status == 200, wanted)
+            assert (answer.status == 200) == wanted, f"{step}, asked by them"
 
 
 def _understand(listener: tuple[bool, bool], speaker: tuple[bool, bool]) -> bool:
@@ -96,9 +98,9 @@ def _id(number: int) -> str:
 # --- the way in steps -------------------------------------------------------------------------------------------------
 
 
-def upgrade(checks: NamedChecks, real: Program, net: str) -> None:
+def upgrade(real: Program, net: str) -> None:
     """Plain, then a key that is neither sent nor wanted, then sent, then wanted."""
-    with cluster(checks) as start:
+    with cluster() as start:
         makes = {"ours": (OURS, 0), "real": (real, 10)}
 
         def agent(name: str, *more: str) -> Agent:
@@ -109,17 +111,17 @@ def upgrade(checks: NamedChecks, real: Program, net: str) -> None:
 
         slow: list[str] = []
         agents = {name: agent(name) for name in ("ours1", "ours2", "real1", "real2")}
-        one_view(checks, list(agents.values()), list(agents))
+        one_view(list(agents.values()), list(agents))
         for step in STEPS:
             for name in agents:
                 began = time.monotonic()
                 agents[name].kill()
                 agents[name] = agent(name, *flags(*step))
-                until(lambda n=name: agents[n].get("/v1/agent/self"), START_S)
+                until(lambda n=name: agents[n].peek("/v1/agent/self"), START_S)
                 if time.monotonic() - began > QUICK_S:  # on a busy machine; then the others are right
-                    checks.say(f"the restart of {name} took {time.monotonic() - began:.1f} s")
+                    print(f"the restart of {name} took {time.monotonic() - began:.1f} s")
                     slow.append(name)
-                all_see(checks, list(agents.values()), name, "alive")
-            one_view(checks, list(agents.values()), list(agents))
-            have_leader(checks, list(agents.values()))
-            never_failed(checks, list(agents.values()), f"on the way to {word(*step)}", slow)
+                all_see(list(agents.values()), name, "alive")
+            one_view(list(agents.values()), list(agents))
+            have_leader(list(agents.values()))
+            never_failed(list(agents.values()), f"on the way to {word(*step)}", slow)

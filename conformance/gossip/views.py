@@ -6,11 +6,10 @@ import re
 import threading
 from collections.abc import Callable, Sequence
 
-from conformance.agents import Agent, Checks, leader_known, member_status
+from tests.support.agents import Agent, Program, leader_known, member_status
 from tests.support.processes import OURS
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_for
 
-Program = tuple[str, ...]
 Member = tuple[str, str, tuple[tuple[str, str], ...]]
 
 FAST = "-hcl=performance { raft_multiplier = 1 }"
@@ -29,25 +28,9 @@ ARRIVAL_S, MISSED_MAX = 5.0, 3
 """Of some dozens of events fired in a row, so many may wait for that push/pull."""
 
 
-class NamedChecks(Checks):
-    """Checks of one of several scenarios that run side by side: each line says whose it is."""
-
-    def __init__(self, scenario: str) -> None:
-        super().__init__()
-        self.scenario = scenario
-
-    def note(self, step: str, good: object, detail: object = "") -> bool:
-        """As `Checks.note`, with the scenario's name before the step."""
-        return super().note(f"{self.scenario}: {step}", good, detail)
-
-    def say(self, text: str) -> None:
-        """A line that is no check."""
-        print(f"...  {self.scenario}: {text}", flush=True)
-
-
 def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
     """Name -> (status, address, tags) as an agent sees its LAN or WAN pool; empty when it does not answer."""
-    rows = agent.get("/v1/agent/members?wan=1" if wan else "/v1/agent/members") or ()
+    rows = agent.peek("/v1/agent/members?wan=1" if wan else "/v1/agent/members") or ()
     return {
         row["Name"]: (
             WORDS.get(row["Status"], "?"),
@@ -63,8 +46,8 @@ def statuses(agent: Agent, *, wan: bool = False) -> dict[str, str]:
     return {name: member[0] for name, member in pool(agent, wan=wan).items()}
 
 
-def all_see(checks: Checks, agents: Sequence[Agent], name: str, status: str, timeout_s: float = START_S) -> bool:
-    """Count whether a LAN member gets that status everywhere."""
+def all_see(agents: Sequence[Agent], name: str, status: str, timeout_s: float = START_S) -> bool:
+    """Assert that a LAN member gets that status everywhere."""
 
     def look() -> bool:
         return all(member_status(agent, name) == status for agent in agents)
@@ -72,11 +55,11 @@ def all_see(checks: Checks, agents: Sequence[Agent], name: str, status: str, tim
     def seen() -> str:
         return ", ".join(f"{agent.name}: {member_status(agent, name)}" for agent in agents)
 
-    return bool(checks.until(f"{name} is {status} for {names(agents)}", look, timeout_s, seen))
+    return bool(wait_for(look, f"{name} is {status} for {names(agents)}", timeout_s=timeout_s, detail=seen))
 
 
-def one_view(checks: Checks, agents: Sequence[Agent], wanted: Sequence[str], *, wan: bool = False) -> None:
-    """Count whether all agree on the members, who are all alive, their addresses and tags."""
+def one_view(agents: Sequence[Agent], wanted: Sequence[str], *, wan: bool = False) -> None:
+    """Assert that all agree on the members, who are all alive, their addresses and tags."""
 
     def look() -> bool:
         views = [pool(agent, wan=wan) for agent in agents]
@@ -85,17 +68,17 @@ def one_view(checks: Checks, agents: Sequence[Agent], wanted: Sequence[str], *, 
         )
 
     where = "WAN" if wan else "LAN"
-    checks.until(
-        f"{names(agents)} agree on {len(wanted)} {where} members, their addresses and tags",
+    wait_for(
         look,
-        START_S,
-        lambda: "\n".join(f"{agent.name}: {pool(agent, wan=wan)}" for agent in agents),
+        f"{names(agents)} agree on {len(wanted)} {where} members, their addresses and tags",
+        timeout_s=START_S,
+        detail=lambda: "\n".join(f"{agent.name}: {pool(agent, wan=wan)}" for agent in agents),
     )
 
 
-def have_leader(checks: Checks, agents: Sequence[Agent]) -> None:
-    """Count whether all know a leader."""
-    checks.until(f"{names(agents)} have a leader", lambda: all(leader_known(agent) for agent in agents), START_S)
+def have_leader(agents: Sequence[Agent]) -> None:
+    """Assert that all know a leader."""
+    wait_for(lambda: all(leader_known(agent) for agent in agents), f"{names(agents)} have a leader", timeout_s=START_S)
 
 
 def names(agents: Sequence[Agent]) -> str:
@@ -108,22 +91,22 @@ def names(agents: Sequence[Agent]) -> str:
 
 def event_names(agent: Agent) -> set[str]:
     """The user events that an agent remembers."""
-    return {row["Name"] for row in agent.get("/v1/event/list") or ()}
+    return {row["Name"] for row in agent.peek("/v1/event/list") or ()}
 
 
-def events_reach_all(checks: Checks, agents: Sequence[Agent]) -> None:
+def events_reach_all(agents: Sequence[Agent]) -> None:
     """Each fires one event with a payload; all hear all."""
     fired = set()
     for agent in agents:
         answer = agent.request("PUT", f"/v1/event/fire/from-{agent.name}", b"payload of " + agent.name.encode())
-        if checks.note(f"{agent.name} fires an event", answer.status == 200, answer.body):
-            fired.add(f"from-{agent.name}")
+        assert answer.status == 200, (f"{agent.name} fires an event", answer.body)
+        fired.add(f"from-{agent.name}")
     for agent in agents:
-        checks.until(
-            f"{agent.name} hears the events of all",
+        wait_for(
             lambda a=agent: event_names(a) >= fired,
-            EVENT_S,
-            lambda a=agent: fired - event_names(a),
+            f"{agent.name} hears the events of all",
+            timeout_s=EVENT_S,
+            detail=lambda a=agent: fired - event_names(a),
         )
 
 
@@ -162,26 +145,26 @@ class Traffic:
         self._over.set()
         self._thread.join()
 
-    def arrived(self, checks: Checks, agents: Sequence[Agent]) -> None:
-        """Count whether each event that was taken is everywhere (agents remember the last 256)."""
-        checks.equal("every event was taken while keys changed", self.errors, [])
+    def arrived(self, agents: Sequence[Agent]) -> None:
+        """Assert that each event that was taken is everywhere (agents remember the last 256)."""
+        assert self.errors == [], "every event was taken while keys changed"
         recent = set(sorted(self.fired, key=lambda name: int(name.partition("-")[2]))[-200:])
         for agent in agents:
             until(lambda a=agent: event_names(a) >= recent, ARRIVAL_S)
-            few_missed(checks, agent.name, recent, event_names(agent))
+            few_missed(agent.name, recent, event_names(agent))
 
 
-def few_missed(checks: Checks, name: str, fired: set[str], heard: set[str]) -> None:
-    """Count whether nearly all of many events came at once; who cannot read a key misses them in a row."""
+def few_missed(name: str, fired: set[str], heard: set[str]) -> None:
+    """Assert that nearly all of many events came at once; who cannot read a key misses them in a row."""
     missed = sorted(fired - heard)
-    checks.note(f"{name} has the {len(fired)} events fired meanwhile, or nearly", len(missed) <= MISSED_MAX, missed)
+    assert len(missed) <= MISSED_MAX, (f"{name} has the {len(fired)} events fired meanwhile, or nearly", missed)
 
 
-def never_failed(checks: Checks, agents: Sequence[Agent], when: str, besides: Sequence[str] = ()) -> None:
-    """Count whether nobody has taken anybody, `besides` apart, for failed until now."""
+def never_failed(agents: Sequence[Agent], when: str, besides: Sequence[str] = ()) -> None:
+    """Assert that nobody has taken anybody, `besides` apart, for failed until now."""
     lines = [f"{a.name}: {line}" for a in agents for line in a.log_lines() if "EventMemberFailed" in line]
     lines = [line for line in lines if not any(f"EventMemberFailed: {name} " in line for name in besides)]
-    checks.equal(f"nobody was taken for failed {when}", lines, [])
+    assert lines == [], f"nobody was taken for failed {when}"
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -195,7 +178,7 @@ def keys_of(agent: Agent, local_only: bool = False) -> dict[str, dict[str, int]]
     """Pool ("LAN dc1", "WAN dc1") -> key -> number of members that have it; asked again if a member was missed."""
     rows = None
     for _ in range(KEY_ATTEMPTS):
-        rows = rows or agent.get("/v1/operator/keyring" + ("?local-only=1" if local_only else ""))
+        rows = rows or agent.peek("/v1/operator/keyring" + ("?local-only=1" if local_only else ""))
     rows = rows or ()
     return {
         f"{'WAN' if row['WAN'] else 'LAN'} {row['Datacenter']}": row["Keys"] | {"members": row["NumNodes"]}
@@ -227,7 +210,7 @@ def key_by_command(agent: Agent, program: Program) -> KeyChange:
     return change
 
 
-def rotate(checks: Checks, old: str, new: str, ways: dict[str, KeyChange]) -> None:
+def rotate(old: str, new: str, ways: dict[str, KeyChange]) -> None:
     """Install, use and remove, each by its way."""
     for operation, key in (("install", new), ("use", new), ("remove", old)):
         good, detail = False, None
@@ -235,21 +218,20 @@ def rotate(checks: Checks, old: str, new: str, ways: dict[str, KeyChange]) -> No
             good, detail = ways[operation](operation, key)
             if good or "nodes reported success" not in str(detail):
                 break
-            checks.say(f"{operation} is repeated: {detail}")
+            print(f"{operation} is repeated: {detail}")
         by = ways[operation].__qualname__.partition(".")[0].removeprefix("key_by_")
-        checks.note(f"{operation} of a key by {by}", good, detail)
+        assert good, (f"{operation} of a key by {by}", detail)
 
 
 # --- distances --------------------------------------------------------------------------------------------------------
 
 
-def near_each_other(checks: Checks, agent: Agent, program: Program, a: str, b: str, *, wan: bool = False) -> None:
+def near_each_other(agent: Agent, program: Program, a: str, b: str, *, wan: bool = False) -> None:
     """`rtt` of two nodes on one machine is known and small."""
     words = ["rtt", *(["-wan"] if wan else []), a, b]
     last = until(lambda: _RTT.search(agent.command(program, *words)[1]), START_S)
     made = "ours" if program == OURS else "the real one's"
-    checks.note(
+    assert last and 0 < float(last[1]) < 2000, (
         f"rtt of {a} and {b} at {agent.name} by {made} command is under 2 s",
-        last and 0 < float(last[1]) < 2000,  # a busy machine is part of the time
         last or agent.command(program, *words),
     )

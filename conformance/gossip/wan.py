@@ -11,12 +11,10 @@ import base64
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from conformance.agents import Agent, cluster
 from conformance.gossip.lan import KEY, OTHER_KEY, Start
 from conformance.gossip.views import (
     FAST,
     START_S,
-    NamedChecks,
     Program,
     Traffic,
     have_leader,
@@ -37,7 +35,9 @@ from pyconsul_agent.serf.consul import AgentTags, client_tags
 from pyconsul_agent.swim.config import WAN
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.logging import LogStream
+from tests.support.agents import Agent, cluster
 from tests.support.processes import OURS
+from tests.support.waiting import wait_for
 
 WAN_PORT = 8302
 QUICK_WAN = '-hcl=gossip_wan { probe_interval = "1s" probe_timeout = "500ms" }'
@@ -48,10 +48,10 @@ REFUSED_S = 4.0
 """How long those go on who may not come in, once they were heard."""
 
 
-def wan(checks: NamedChecks, real: Program, net: str, key: str = "") -> None:
+def wan(real: Program, net: str, key: str = "") -> None:
     """All of it; `net` is the /24 that the agents live in."""
     options = [*([f"-encrypt={key}"] if key else []), "-retry-interval=1s", "-retry-interval-wan=1s", FAST, QUICK_WAN]
-    with cluster(checks) as start:
+    with cluster() as start:
 
         def server(program: Program, name: str, number: int, datacenter: str, *more: str) -> Agent:
             return start(program, name, f"{net}.{number}", "-server", f"-datacenter={datacenter}", *options, *more)
@@ -68,19 +68,19 @@ def wan(checks: NamedChecks, real: Program, net: str, key: str = "") -> None:
             server(real, "real3", 13, "dc2", *three, f"-retry-join={net}.11"),
         ]
         everybody = [*ours, *theirs]
-        one_view(checks, everybody, [wan_name(agent) for agent in everybody], wan=True)
-        have_leader(checks, everybody)
-        tags(checks, ours[1])
-        between_datacenters(checks, real, ours, theirs)
+        one_view(everybody, [wan_name(agent) for agent in everybody], wan=True)
+        have_leader(everybody)
+        tags(ours[1])
+        between_datacenters(real, ours, theirs)
         if key:
-            change_keys(checks, real, ours, theirs)
-        refused(checks, start, real, net, everybody, options, key)
+            change_keys(real, ours, theirs)
+        refused(start, real, net, everybody, options, key)
         guests = [
             server(OURS, "ours4", 4, "dc3", "-bootstrap-expect=1", f"-join-wan={net}.12"),
             server(real, "real4", 14, "dc4", "-bootstrap-expect=1", f"-join-wan={net}.2"),
         ]
-        leave(checks, [*guests, ours[2], theirs[2]], [ours[0], theirs[0]])
-        crash_and_return(checks, start, real, options, [ours[0], theirs[0]], ours[1], theirs[1])
+        leave([*guests, ours[2], theirs[2]], [ours[0], theirs[0]])
+        crash_and_return(start, real, options, [ours[0], theirs[0]], ours[1], theirs[1])
 
 
 def wan_name(agent: Agent) -> str:
@@ -88,43 +88,43 @@ def wan_name(agent: Agent) -> str:
     return f"{agent.name}.dc{ {'ours4': 3, 'real4': 4}.get(agent.name, 1 if agent.name.startswith('ours') else 2) }"
 
 
-def all_see(checks: NamedChecks, watchers: list[Agent], name: str, status: str, timeout_s: float = MISSED_S) -> None:
-    """Count whether a WAN member gets that status everywhere."""
-    checks.until(
-        f"{name} is {status} in the WAN of {names(watchers)}",
+def all_see(watchers: list[Agent], name: str, status: str, timeout_s: float = MISSED_S) -> None:
+    """Assert that a WAN member gets that status everywhere."""
+    wait_for(
         lambda: all(statuses(agent, wan=True).get(name) == status for agent in watchers),
-        timeout_s,
-        lambda: [statuses(agent, wan=True) for agent in watchers],
+        f"{name} is {status} in the WAN of {names(watchers)}",
+        timeout_s=timeout_s,
+        detail=lambda: [statuses(agent, wan=True) for agent in watchers],
     )
 
 
-def tags(checks: NamedChecks, agent: Agent) -> None:
+def tags(agent: Agent) -> None:
     """Of our servers in the WAN pool: those of the LAN, but for the port of the WAN."""
     _, address, found = pool(agent, wan=True)[wan_name(agent)]
     lan_tags = dict(pool(agent)[agent.name][2])
-    checks.equal(f"{agent.name} is in the WAN at its WAN port", address, f"{agent.address}:{WAN_PORT}")
-    checks.equal("its LAN tags name the WAN port", lan_tags.pop("wan_join_port", ""), str(WAN_PORT))
-    checks.equal("its WAN tags are the others", dict(found), lan_tags)
+    assert address == f"{agent.address}:{WAN_PORT}", f"{agent.name} is in the WAN at its WAN port"
+    assert lan_tags.pop("wan_join_port", "") == str(WAN_PORT), "its LAN tags name the WAN port"
+    assert dict(found) == lan_tags, "its WAN tags are the others"
 
 
-def between_datacenters(checks: NamedChecks, real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
+def between_datacenters(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """Catalog, keys and commands reach the other datacenter from each server."""
     for agent in (*ours, *theirs):
-        checks.until(
+        wait_for(
+            lambda a=agent: sorted(a.peek("/v1/catalog/datacenters") or ()) == ["dc1", "dc2"],
             f"{agent.name} knows both datacenters",
-            lambda a=agent: sorted(a.get("/v1/catalog/datacenters") or ()) == ["dc1", "dc2"],
         )
-    checks.until("a write from dc1 to dc2", lambda: ours[1].put("/v1/kv/from/dc1?dc=dc2", b"x") is True)
-    checks.until("is read there", lambda: theirs[2].get("/v1/kv/from/dc1"))
-    checks.until("a write from dc2 to dc1", lambda: theirs[1].put("/v1/kv/from/dc2?dc=dc1", b"x") is True)
-    checks.until("is read here", lambda: ours[2].get("/v1/kv/from/dc2"))
+    wait_for(lambda: ours[1].send("/v1/kv/from/dc1?dc=dc2", b"x") is True, "a write from dc1 to dc2")
+    wait_for(lambda: theirs[2].peek("/v1/kv/from/dc1"), "is read there")
+    wait_for(lambda: theirs[1].send("/v1/kv/from/dc2?dc=dc1", b"x") is True, "a write from dc2 to dc1")
+    wait_for(lambda: ours[2].peek("/v1/kv/from/dc2"), "is read here")
     for agent, program in ((ours[0], real), (theirs[0], OURS)):
         code, output = agent.command(program, "members", "-wan")
         found = all(wan_name(each) in output for each in (*ours, *theirs))
-        checks.note(f"members -wan at {agent.name} by the other make's command", code == 0 and found, output)
+        assert code == 0 and found, (f"members -wan at {agent.name} by the other make's command", output)
 
 
-def change_keys(checks: NamedChecks, real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
+def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """One operation changes LAN, WAN and the other datacenter's LAN, asked here or there."""
     us, them, everybody = ours[0], theirs[0], [*ours, *theirs]
 
@@ -133,26 +133,24 @@ def change_keys(checks: NamedChecks, real: Program, ours: list[Agent], theirs: l
             "LAN dc1": {key: 3, "members": 3}, "LAN dc2": {key: 3, "members": 3},
             f"WAN {datacenter}": {key: 6, "members": 6},
         }  # fmt: skip
-        checks.equal(f"{agent.name} lists the key of every pool", keys_of(agent), wanted)
+        assert keys_of(agent) == wanted, f"{agent.name} lists the key of every pool"
 
     with Traffic([*ours]):
-        rotate(checks, KEY, OTHER_KEY, {
+        rotate(KEY, OTHER_KEY, {
             "install": key_by_command(us, OURS), "use": key_by_command(them, real), "remove": key_by_http(us),
         })  # fmt: skip
         listed(us, "dc1", OTHER_KEY)
         listed(them, "dc2", OTHER_KEY)
-        rotate(checks, OTHER_KEY, KEY, {
+        rotate(OTHER_KEY, KEY, {
             "install": key_by_http(them), "use": key_by_command(us, real), "remove": key_by_command(them, OURS),
         })  # fmt: skip
         listed(us, "dc1", KEY)
         listed(them, "dc2", KEY)
-    checks.equal("local-only lists one pool", list(keys_of(us, local_only=True)), ["LAN dc1"])
-    never_failed(checks, everybody, "while keys changed")
+    assert list(keys_of(us, local_only=True)) == ["LAN dc1"], "local-only lists one pool"
+    never_failed(everybody, "while keys changed")
 
 
-def refused(
-    checks: NamedChecks, start: Start, real: Program, net: str, everybody: list[Agent], options: list[str], key: str
-) -> None:
+def refused(start: Start, real: Program, net: str, everybody: list[Agent], options: list[str], key: str) -> None:
     """Servers of another datacenter in the LAN, and a client in the WAN, are kept out by both makes."""
     before = [(pool(agent), pool(agent, wan=True)) for agent in everybody]
     lan_only = ("-server", "-bootstrap-expect=3", "-serf-wan-port=-1", *options, "-datacenter=dc9")
@@ -162,22 +160,24 @@ def refused(
     ]
     secret = Keyring((base64.b64decode(key),)) if key else None
     joined = asyncio.run(client_in_wan(f"{net}.23", [f"{net}.2:{WAN_PORT}", f"{net}.12:{WAN_PORT}"], secret))
-    checks.equal("a client's exchange with the WAN pool looks successful, as in Consul", joined, 2)
+    assert joined == 2, "a client's exchange with the WAN pool looks successful, as in Consul"
     for agent, text in (
         (everybody[0], "Member 'intruder-real' part of wrong datacenter 'dc9'"),
         (everybody[3], "Member 'intruder-ours' part of wrong datacenter 'dc9'"),
         (everybody[1], "Member 'client.dc1' is not a server"),
         (everybody[4], "Member 'client.dc1' is not a server"),
     ):
-        checks.until(
-            f"{agent.name} says: {text}", lambda a=agent, t=text: any(t in line for line in a.log_lines()), START_S
+        wait_for(
+            lambda a=agent, t=text: any(t in line for line in a.log_lines()),
+            f"{agent.name} says: {text}",
+            timeout_s=START_S,
         )
     time.sleep(REFUSED_S)
     for agent, (lan_before, wan_before) in zip(everybody, before, strict=True):
-        checks.equal(f"nobody came into the LAN of {agent.name}", sorted(pool(agent)), sorted(lan_before))
-        checks.equal(f"nobody came into the WAN of {agent.name}", sorted(pool(agent, wan=True)), sorted(wan_before))
+        assert sorted(pool(agent)) == sorted(lan_before), f"nobody came into the LAN of {agent.name}"
+        assert sorted(pool(agent, wan=True)) == sorted(wan_before), f"nobody came into the WAN of {agent.name}"
     for agent in intruders:
-        checks.until(f"{agent.name} is alone", lambda a=agent: list(statuses(a)) == [a.name], START_S)
+        wait_for(lambda a=agent: list(statuses(a)) == [a.name], f"{agent.name} is alone", timeout_s=START_S)
         agent.kill()
 
 
@@ -204,11 +204,11 @@ async def client_in_wan(host: str, addresses: list[str], keyring: Keyring | None
         await env.blocking.close()
 
 
-def leave(checks: NamedChecks, leavers: list[Agent], watchers: list[Agent]) -> None:
+def leave(leavers: list[Agent], watchers: list[Agent]) -> None:
     """Servers that leave are left in the WAN too, for both makes; two of them came by -join-wan."""
     for guest in leavers[:2]:
-        all_see(checks, watchers, wan_name(guest), "alive", START_S)
-        have_leader(checks, [guest])
+        all_see(watchers, wan_name(guest), "alive", START_S)
+        have_leader([guest])
 
     def one(agent: Agent) -> tuple[int, str, float]:
         began = time.monotonic()
@@ -218,14 +218,13 @@ def leave(checks: NamedChecks, leavers: list[Agent], watchers: list[Agent]) -> N
         done = {agent: threads.submit(one, agent) for agent in leavers}
         for agent in leavers:
             code, output, seconds = done[agent].result()
-            checks.note(f"{agent.name} leaves", code == 0, output)
-            checks.say(f"leave of {agent.name} took {seconds:.1f} s")
+            assert code == 0, (f"{agent.name} leaves", output)
+            print(f"leave of {agent.name} took {seconds:.1f} s")
     for agent in leavers:
-        all_see(checks, watchers, wan_name(agent), "left")
+        all_see(watchers, wan_name(agent), "left")
 
 
 def crash_and_return(
-    checks: NamedChecks,
     start: Start,
     real: Program,
     options: list[str],
@@ -237,9 +236,9 @@ def crash_and_return(
     for agent in (mine, other):
         agent.kill()
     for agent in (mine, other):
-        all_see(checks, watchers, wan_name(agent), "failed")
+        all_see(watchers, wan_name(agent), "failed")
     again = start(OURS, mine.name, mine.address, "-server", "-datacenter=dc1", *options)
-    all_see(checks, [*watchers, again], wan_name(mine), "alive", START_S)
+    all_see([*watchers, again], wan_name(mine), "alive", START_S)
     code, output = watchers[1].command(real, "force-leave", other.name)
-    checks.note(f"force-leave of {other.name}", code == 0, output)
-    all_see(checks, watchers, wan_name(other), "left")
+    assert code == 0, (f"force-leave of {other.name}", output)
+    all_see(watchers, wan_name(other), "left")

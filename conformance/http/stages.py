@@ -94,9 +94,9 @@ class Processes:
 class Simulation:
     """Agents that present `version` on one simulated machine. Time passes only while the scenario waits."""
 
-    def __init__(self, version: str) -> None:
+    def __init__(self, version: str, environ: Mapping[str, str] | None = None) -> None:
         self.root = Path("/scenario")
-        self.version = version
+        self.version, self.environ = version, dict(environ or {})
         self.world = World(1)
         self.cluster = Cluster(self.world)
         self.host = self.world.network.add_host("10.0.0.1", name="machine")
@@ -201,6 +201,7 @@ class SimulatedAgent:
         self._stage = stage
         self._config = configuration(name, place, spec, self.directory, port_base)
         self._node = _Node(stage.cluster, name, "127.0.0.1", {"present_version": stage.version}, stage.host)
+        self._node.environ |= stage.environ
         self._node.config_file = str(self.directory / "config.json")
         self._files = SimFiles(stage.host.disk)
         self._files.make_dirs(str(self.directory / "data"))

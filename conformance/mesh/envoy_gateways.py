@@ -1,4 +1,4 @@
-"""The steps of `conformance.mesh.envoy` for gateways, exposed checks and users' own Envoy JSON."""
+"""The steps of conformance/mesh for gateways, exposed checks and users' own Envoy JSON."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import socket
 import ssl
 from typing import Any
 
-from conformance.agents import Checks
 from conformance.mesh.envoy_mesh import APP_PORT, PATIENCE_S, PROXY_PORT, REFUSED, Mesh
+from tests.support.waiting import wait_for
 
 HTTP, TCP, SECURE, EXTERNAL_TLS = 8081, 8082, 8443, 9443
 ENVOY = "type.googleapis.com/envoy."
@@ -18,8 +18,8 @@ ENVOY = "type.googleapis.com/envoy."
 class Gateways:
     """`edge` leads to `api` in the mesh, and through `egress` to `shop` by address and `vault` by name with TLS."""
 
-    def __init__(self, checks: Checks, mesh: Mesh) -> None:
-        self.checks, self.mesh = checks, mesh
+    def __init__(self, mesh: Mesh) -> None:
+        self.mesh = mesh
 
     def gives(self, step: str, wanted: str, port: int, host: str = "any", path: str = "/", **headers: str) -> None:
         """Soon the ingress gateway's answer has this text."""
@@ -29,7 +29,7 @@ class Gateways:
             seen[0] = self.mesh.ask("edge", port, path, Host=host, **headers)
             return wanted in seen[0]
 
-        self.checks.until(step, look, PATIENCE_S, lambda: seen[0])
+        wait_for(look, step, detail=lambda: seen[0])
 
     def intend(self, name: str, **source: Any) -> None:
         """Replace the intentions of a service by one from `edge`."""
@@ -48,9 +48,7 @@ class Gateways:
         self.overrides()
         mesh = self.mesh
         counts = {name: mesh.count(name, "update_rejected|deprecated_feature_use") for name in ("edge", "egress")}
-        self.checks.note(
-            "the gateways have rejected nothing and call nothing deprecated", not any(counts.values()), counts
-        )
+        assert not any(counts.values()), ("the gateways have rejected nothing and call nothing deprecated", counts)
 
     def start(self) -> None:
         """The external services, the entries and both gateways."""
@@ -91,26 +89,23 @@ class Gateways:
         forged = {"x-forwarded-client-cert": "URI=forged"}
         path = "/header/x-forwarded-client-cert"
         self.gives("the application learns who calls", "/svc/edge", HTTP + 100, "a.example", path, **forged)
-        self.checks.note(
-            "and no lie", "forged" not in self.mesh.ask("edge", HTTP + 100, path, Host="a.example", **forged)
-        )
-        self.checks.until("requests are logged", lambda: "logged 200" in self.mesh.envoys["edge"].log(), PATIENCE_S)
+        assert "forged" not in self.mesh.ask("edge", HTTP + 100, path, Host="a.example", **forged), "and no lie"
+        wait_for(lambda: "logged 200" in self.mesh.envoys["edge"].log(), "requests are logged")
 
     def terminating(self) -> None:
         """Intentions, and TLS on both sides."""
         self.gives("a terminating gateway applies the default", "403", HTTP, "shop.ingress.consul")
         self.intend("shop", Permissions=[{"Action": "allow", "HTTP": {"PathRegex": "/[a-z0-9_-]{1,64}"}}])
         self.gives("and permissions, with a service by address", "shop/cart", HTTP, "shop.ingress.consul", "/cart")
-        self.checks.equal("the ingress gateway's certificate has its DNS names", self._over_tls(), "shop/cart")
+        assert self._over_tls() == "shop/cart", "the ingress gateway's certificate has its DNS names"
         self.gives("TCP is denied too", REFUSED, TCP)
         self.intend("vault", Action="allow")
         self.gives("a service by name is reached with its own CA and SNI", "vault", TCP)
         self.link("other.example")
         self.gives("but not under another name", REFUSED, TCP)
-        self.checks.until(
-            "for that reason",
+        wait_for(
             lambda: self.mesh.ask("edge", TCP) == REFUSED and self.mesh.count("egress", "fail_verify_san"),
-            PATIENCE_S,
+            "for that reason",
         )
 
     def _over_tls(self) -> str:
@@ -164,12 +159,11 @@ class Gateways:
         mesh.entry("service-defaults", "own", Protocol="http")
         mesh.api("PUT /v1/agent/service/register", service, at=mesh.client)
         mesh.run_envoy(mesh.client, "own", ["own"], "-sidecar-for=own")
-        self.checks.until(
-            "a check runs through the sidecar",
+        wait_for(
             lambda: "own/health" in mesh.api("GET /v1/agent/checks", at=mesh.client)["own"]["Output"],
-            PATIENCE_S,
+            "a check runs through the sidecar",
         )
         self.gives("a user's public listener gets the intentions", "403", HTTP, "own.ingress.consul")
         self.intend("own", Action="allow")
         self.gives("and runs the user's filters", "lua", HTTP, "own.ingress.consul", "/header/by")
-        self.checks.equal("but takes no plain text", mesh.ask("own", PROXY_PORT), REFUSED)
+        assert mesh.ask("own", PROXY_PORT) == REFUSED, "but takes no plain text"

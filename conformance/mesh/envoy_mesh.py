@@ -13,9 +13,9 @@ from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any
 
-from conformance.agents import Agent
 from conformance.tls.certificates import make_files
 from tests.support.acl import MANAGEMENT
+from tests.support.agents import Agent
 from tests.support.processes import OURS, AgentProcess
 from tests.support.waiting import wait_for
 

@@ -1,28 +1,19 @@
-"""The root is rotated while services call each other through their proxies: `python -m conformance.mesh.root_rotation`.
-
-The agent is a process; the proxies, each with its own leaf and watches, share this one. About a minute.
-"""
+"""The root is rotated while services call each other through their proxies, which all share this process."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import itertools
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
-from conformance.agents import Checks, cluster
 from pyconsul_agent import Consul
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
 from tests.support.mesh import ROTATION, echoes, eventually, log_into, serving
-from tests.support.processes import HTTP_PORT, OURS
 
-ADDRESS = "127.25.28.21"
-SERVICES = 200
 CALLERS = 4
 PUBLIC_PORTS, UPSTREAM_PORTS = 22000, 23000
 LIMIT_S = 170
@@ -75,24 +66,3 @@ def _definition(number: int, count: int, local: tuple[str, int]) -> dict[str, ob
     }  # fmt: skip
     where = {"Address": host, "Port": PUBLIC_PORTS + number}
     return {"Kind": "connect-proxy", "Name": f"proxy-{number}", "Proxy": proxy, **where}
-
-
-def main() -> int:
-    """Exit code of the program."""
-    raise_limit()
-    checks = Checks()
-    with cluster(checks) as start:
-        flags = ("-hcl=connect{enabled=true}", f"-hcl=limits{{http_max_conns_per_client={5 * SERVICES}}}")
-        agent = start(OURS, "ours", ADDRESS, "-server", "-bootstrap", "-log-level=info", *flags)
-        checks.until("there is a CA", lambda: (agent.get("/v1/connect/ca/roots") or {}).get("Roots"), 60)
-        url = f"http://{ADDRESS}:{HTTP_PORT}"
-        outcomes = asyncio.run(rotate_under_traffic(url, ADDRESS, SERVICES, lambda: asyncio.sleep(0.03)))
-        print(f"{SERVICES} services, {outcomes.total()} connections: {dict(outcomes)}")
-        checks.equal("the root has rotated", len(agent.get("/v1/connect/ca/roots")["Roots"]), 2)
-        checks.note("old and new leaves have met both ways", outcomes["old to new"] and outcomes["new to old"])
-        checks.equal("no connection was refused", outcomes["refused"], 0)
-    return checks.close()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -4,7 +4,7 @@ Two clusters stand side by side: three of our servers with a real client, and th
 scenario that needs no special configuration (`golden/http/scenarios`) is played to both clients at the same time, and
 what our side answers must be what the real side answers; where versions of servers differ, what was recorded of 1.10.11
 will do as well. Identities, indexes and times are matched as in `http_compare`. The order of indexes is not judged
-here: agents write by themselves in between, and `http_golden` judges it.
+here: agents write by themselves in between, and conformance/http judges it.
 
 After each scenario both clusters are cleared over HTTP, so that the same ones can be played again and again.
 """
@@ -21,15 +21,16 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from conformance.agents import Agent
-from conformance.http import golden as http_golden
+from conformance.http import replay
 from conformance.http.agent import PORTS, Answer
 from conformance.http.compare import Comparison, Observed, observe, parse_json
 from conformance.http.stages import Processes
+from pyconsul_agent.version import CONSUL_VERSION
+from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT, HTTP_PORT, LAN_PORT, SERVER_PORT
 
-SCENARIOS = http_golden.ROOT / "scenarios"
-TRANSCRIPTS = http_golden.ROOT / "transcripts"
+SCENARIOS = replay.FOLDERS[CONSUL_VERSION] / "scenarios"
+TRANSCRIPTS = replay.FOLDERS[CONSUL_VERSION] / "transcripts"
 CLIENT = "node-a"
 """The node name that the scenarios use."""
 SPECIAL = ("config", "agents", "flags", "files", "token", "ready", "skip_leader")
@@ -151,7 +152,7 @@ class Client:
         self.directory = Path("/GOLDEN/a")
 
 
-class Play(http_golden.Run):
+class Play(replay.Run):
     """A scenario played to a client that is there already."""
 
     def __init__(self, scenario: dict[str, Any], client: Client) -> None:
@@ -185,7 +186,7 @@ class Play(http_golden.Run):
 
 def names() -> list[str]:
     """The scenarios for a client with defaults."""
-    return [*(name for name in http_golden.names() if _plain(name)), "tail"]
+    return [*(name for name in replay.names(CONSUL_VERSION) if _plain(name)), "tail"]
 
 
 def _plain(name: str) -> bool:
@@ -260,31 +261,31 @@ def _step(problem: str) -> str:
 
 def clear(agent: Agent) -> None:
     """Take away all that a scenario may have left in a cluster, through its client."""
-    agent.put("/v1/agent/maintenance?enable=false")
-    for service in agent.get("/v1/agent/services") or {}:
-        agent.put(f"/v1/agent/service/deregister/{quote(service, safe='')}")
-    for check in agent.get("/v1/agent/checks") or {}:
-        agent.put(f"/v1/agent/check/deregister/{quote(check, safe='')}")
-    for session in agent.get("/v1/session/list") or ():
-        agent.put(f"/v1/session/destroy/{session['ID']}")
+    agent.send("/v1/agent/maintenance?enable=false")
+    for service in agent.peek("/v1/agent/services") or {}:
+        agent.send(f"/v1/agent/service/deregister/{quote(service, safe='')}")
+    for check in agent.peek("/v1/agent/checks") or {}:
+        agent.send(f"/v1/agent/check/deregister/{quote(check, safe='')}")
+    for session in agent.peek("/v1/session/list") or ():
+        agent.send(f"/v1/session/destroy/{session['ID']}")
     agent.request("DELETE", "/v1/kv/?recurse")
-    for query in agent.get("/v1/query") or ():
+    for query in agent.peek("/v1/query") or ():
         agent.request("DELETE", f"/v1/query/{query['ID']}")
     for kind in KINDS:
-        for entry in agent.get(f"/v1/config/{kind}") or ():
+        for entry in agent.peek(f"/v1/config/{kind}") or ():
             agent.request("DELETE", f"/v1/config/{kind}/{quote(entry['Name'], safe='')}")
-    members = {member["Name"] for member in agent.get("/v1/agent/members") or ()}
-    for node in agent.get("/v1/catalog/nodes") or ():
+    members = {member["Name"] for member in agent.peek("/v1/agent/members") or ()}
+    for node in agent.peek("/v1/catalog/nodes") or ():
         if node["Node"] not in members:
-            agent.put("/v1/catalog/deregister", {"Node": node["Node"]})
+            agent.send("/v1/catalog/deregister", {"Node": node["Node"]})
         else:
             _clear_node(agent, node["Node"])
 
 
 def _clear_node(agent: Agent, node: str) -> None:
-    for service in ((agent.get(f"/v1/catalog/node/{node}") or {}).get("Services") or {}).values():
+    for service in ((agent.peek(f"/v1/catalog/node/{node}") or {}).get("Services") or {}).values():
         if service["Service"] != "consul":
-            agent.put("/v1/catalog/deregister", {"Node": node, "ServiceID": service["ID"]})
-    for check in agent.get(f"/v1/health/node/{node}") or ():
+            agent.send("/v1/catalog/deregister", {"Node": node, "ServiceID": service["ID"]})
+    for check in agent.peek(f"/v1/health/node/{node}") or ():
         if check["CheckID"] != "serfHealth":
-            agent.put("/v1/catalog/deregister", {"Node": node, "CheckID": check["CheckID"]})
+            agent.send("/v1/catalog/deregister", {"Node": node, "CheckID": check["CheckID"]})

@@ -1,4 +1,4 @@
-"""A real client on our servers, with default settings, for as long as one likes: part `a` of `conformance.mixed`.
+"""A real client on our servers, with default settings, for as long as one likes.
 
 Beside it stands the same with real servers, to compare with: every answer of HTTP (`mixed_api`) and of DNS
 (`mixed_dns`), turn for turn, and in the end what the logs complain of. The life of a service, cached and blocking
@@ -15,14 +15,15 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from conformance import consul_peer, service_life
-from conformance.agents import WAIT_S, Agent, Checks, cluster, serf_health
-from conformance.consul_peer import Program, is_voter, raft_ids
+from conformance import service_life
 from conformance.mixed import api as mixed_api
 from conformance.mixed import dns as mixed_dns
+from conformance.mixed import steps
 from conformance.mixed.api import CLIENT, Client
+from conformance.mixed.steps import is_voter, raft_ids
+from tests.support.agents import Agent, Program, cluster, serf_health
 from tests.support.processes import OURS
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_S, SLOWNESS, until, wait_for
 
 REST_S = 30.0
 """Between two turns, so that the machine is left to others as well."""
@@ -55,61 +56,61 @@ SERVERS_MAY_SAY = re.compile(
 """The first election, joins of nobody, and the archives that a scenario restores."""
 
 
-def busy(checks: Checks, real: Program, minutes: float, net: str) -> None:
+def busy(real: Program, minutes: float, net: str) -> None:
     """Turn after turn until `minutes` are over, at least one."""
     with ExitStack() as stack:
-        start = stack.enter_context(cluster(checks))
-        ours = stand(checks, start, OURS, real, net, 2)
-        theirs = stand(checks, stack.enter_context(cluster(checks)), real, real, net, 6)
+        start = stack.enter_context(cluster())
+        ours = stand(start, OURS, real, net, 2)
+        theirs = stand(stack.enter_context(cluster()), real, real, net, 6)
         began = time.monotonic()
         end = began + minutes * 60
         for turn in itertools.count(1):
-            one_turn(checks, turn, ours, theirs)
+            one_turn(turn, ours, theirs)
             left = end - time.monotonic()
             if left <= 0:
                 break
             time.sleep(min(left, REST_S))
-        calm(checks, ours, theirs, time.monotonic() - began)
-        checks.equal("its serfHealth passes", serf_health(ours.servers[1], CLIENT), "passing")
-        consul_peer.crashes(checks, start, real, ours.agent, list(ours.servers))
+        calm(ours, theirs, time.monotonic() - began)
+        assert serf_health(ours.servers[1], CLIENT) == "passing", "its serfHealth passes"
+        steps.crashes(start, real, ours.agent, list(ours.servers))
 
 
-def stand(checks: Checks, start: Any, program: Program, real: Program, net: str, first: int) -> Client:
+def stand(start: Any, program: Program, real: Program, net: str, first: int) -> Client:
     """Three servers, the first of which leads and has the others join one by one, and a real client of them."""
-    servers: list[Agent] = [start(program, "server1", f"{net}.{first}", "-server", "-bootstrap", consul_peer.PATIENT)]
-    consul_peer.settle(checks, servers)
+    servers: list[Agent] = [start(program, "server1", f"{net}.{first}", "-server", "-bootstrap", steps.PATIENT)]
+    steps.settle(servers)
     for number in (1, 2):
         join = (f"-retry-join={net}.{first}", "-retry-interval=1s")
         servers.append(start(program, f"server{number + 1}", f"{net}.{first + number}", "-server", *join))
-        checks.until(f"server{number + 1} is a peer", lambda n=number: len(raft_ids(servers[0])) == n + 1)
+        wait_for(lambda n=number: len(raft_ids(servers[0])) == n + 1, f"server{number + 1} is a peer")
     client = start(real, CLIENT, f"{net}.{first + 3}", f"-retry-join={net}.{first}")
-    consul_peer.client_joins(checks, client, servers)
+    steps.client_joins(client, servers)
     for server in servers:
-        checks.until(f"{server.name} votes", partial(is_voter, servers[0], server.name))
-    checks.until(f"{CLIENT} knows all peers", lambda: len(client.get("/v1/status/peers") or ()) == len(servers))
+        wait_for(partial(is_voter, servers[0], server.name), f"{server.name} votes")
+    wait_for(lambda: len(client.peek("/v1/status/peers") or ()) == len(servers), f"{CLIENT} knows all peers")
     return Client(client, servers)
 
 
-def one_turn(checks: Checks, turn: int, ours: Client, theirs: Client) -> None:
+def one_turn(turn: int, ours: Client, theirs: Client) -> None:
     """The whole interface once."""
     for name in mixed_api.names():
-        steps, problems = mixed_api.compared(name, ours, theirs, turn)
+        count, problems = mixed_api.compared(name, ours, theirs, turn)
         if problems and all(AT_STALE.search(problem) for problem in problems):
             print(f"...  {name} again, a server was behind\n", end="", flush=True)
             for side in (ours, theirs):
                 mixed_api.clear(side.agent)
-            steps, problems = mixed_api.compared(name, ours, theirs, turn)
+            count, problems = mixed_api.compared(name, ours, theirs, turn)
         detail = "\n    ".join(["", *problems[:PROBLEMS_SHOWN]])
-        checks.note(f"turn {turn}: {name}, {steps} answers as of real servers", steps and not problems, detail)
+        assert count and not problems, (f"turn {turn}: {name}, {count} answers as of real servers", detail)
         for side in (ours, theirs):
             mixed_api.clear(side.agent)
-    resolves(checks, turn, ours, theirs)
-    service_life.all_of(checks, ours.agent, ours.servers[turn % len(ours.servers)])
-    theirs.agent.put("/v1/event/fire/deploy", b"v2")  # that both sides go on with the same list of events
-    watched(checks, ours.agent, ours.servers[0])
+    resolves(turn, ours, theirs)
+    service_life.all_of(ours.agent, ours.servers[turn % len(ours.servers)])
+    theirs.agent.send("/v1/event/fire/deploy", b"v2")  # that both sides go on with the same list of events
+    watched(ours.agent, ours.servers[0])
 
 
-def resolves(checks: Checks, turn: int, ours: Client, theirs: Client) -> None:
+def resolves(turn: int, ours: Client, theirs: Client) -> None:
     """Every question by UDP and TCP."""
     for side in (ours, theirs):
         mixed_dns.fill(side.agent)
@@ -121,7 +122,7 @@ def resolves(checks: Checks, turn: int, ours: Client, theirs: Client) -> None:
         if not same:
             different.append(f"{question}: {differ(question, ours, theirs)}")
     detail = "\n    ".join(["", *different[:PROBLEMS_SHOWN]])
-    checks.note(f"turn {turn}: DNS, {len(questions)} answers as of real servers", not different, detail)
+    assert not different, (f"turn {turn}: DNS, {len(questions)} answers as of real servers", detail)
     for side in (ours, theirs):
         mixed_api.clear(side.agent)
 
@@ -137,42 +138,42 @@ def differ(question: tuple[str, str, bool], ours: Client, theirs: Client) -> str
     return "" if views[0] == views[1] else f"{views[0]} instead of {views[1]}"
 
 
-def watched(checks: Checks, client: Agent, server: Agent) -> None:
+def watched(client: Agent, server: Agent) -> None:
     """Health by cache and by index, which newer clients take from subscriptions."""
     body = {"Node": "far", "Address": "10.0.0.9", "Service": {"ID": "w", "Service": "watched", "Port": 80}}
-    server.put("/v1/catalog/register", body)
-    first = until(lambda: client.request("GET", "/v1/health/service/watched?cached").body, WAIT_S)
-    checks.equal("a cached answer", len(first), 1)
+    server.send("/v1/catalog/register", body)
+    first = until(lambda: client.request("GET", "/v1/health/service/watched?cached").body, PATIENCE_S)
+    assert len(first) == 1, "a cached answer"
     index = client.request("GET", "/v1/health/service/watched?index=1").index
-    timer = threading.Timer(1.0, server.put, ("/v1/catalog/deregister", {"Node": "far", "ServiceID": "w"}))
+    timer = threading.Timer(1.0, server.send, ("/v1/catalog/deregister", {"Node": "far", "ServiceID": "w"}))
     timer.start()
     began = time.monotonic()
     gone = client.request("GET", f"/v1/health/service/watched?index={index}&wait=60s")
     timer.join()
-    checks.equal("a blocking answer", (gone.status, gone.body, time.monotonic() - began < 30), (200, [], True))
-    server.put("/v1/catalog/deregister", {"Node": "far"})
+    assert (gone.status, gone.body, time.monotonic() - began < 8 * SLOWNESS) == (200, [], True), "a blocking answer"
+    server.send("/v1/catalog/deregister", {"Node": "far"})
 
 
 # --- logs -----------------------------------------------------------------------------------------------------
 
 
-def calm(checks: Checks, ours: Client, theirs: Client, seconds: float) -> None:
+def calm(ours: Client, theirs: Client, seconds: float) -> None:
     """Nobody was taken for failed in so long, and nobody complains of what is fine beside real servers."""
     agents = [*ours.servers, ours.agent]
     flaps = [f"{agent.name}: {line}" for agent in agents for line in agent.log_lines() if FLAP.search(line)]
-    checks.equal("no membership flapped", flaps[:PROBLEMS_SHOWN], [])
+    assert flaps[:PROBLEMS_SHOWN] == [], "no membership flapped"
     for agent in agents:
         doubts = [line for line in agent.log_lines() if LOUD.search(line) and re.search(BUSY, line)]
         few = len(doubts) <= BUSY_LINES + BUSY_A_SECOND * seconds
-        checks.note(f"{agent.name} doubts others seldom", few, f"{len(doubts)} times: {doubts[-PROBLEMS_SHOWN:]}")
+        assert few, (f"{agent.name} doubts others seldom", f"{len(doubts)} times: {doubts[-PROBLEMS_SHOWN:]}")
     fine = complaints(theirs.agent)
     new = [
         line for shape, line in complaints(ours.agent).items() if shape not in fine and not CLIENT_MAY_SAY.search(line)
     ]
-    checks.equal("the client logs no error that it does not log with real servers", new[:PROBLEMS_SHOWN], [])
+    assert new[:PROBLEMS_SHOWN] == [], "the client logs no error that it does not log with real servers"
     for server in ours.servers:
         odd = [line for line in complaints(server).values() if not SERVERS_MAY_SAY.search(line)]
-        checks.equal(f"{server.name} logs no errors", odd[:PROBLEMS_SHOWN], [])
+        assert odd[:PROBLEMS_SHOWN] == [], f"{server.name} logs no errors"
 
 
 def complaints(agent: Agent) -> dict[str, str]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from dnslib import QTYPE, DNSRecord
 
-from conformance.agents import Agent
+from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT
 
 TIMEOUT_S = 5.0
@@ -51,7 +51,7 @@ KINDS = ("A", "AAAA", "SRV", "ANY", "TXT", "NS", "SOA")
 def fill(agent: Agent) -> None:
     """Register what is asked for."""
     for node in NODES:
-        agent.put("/v1/catalog/register", node)
+        agent.send("/v1/catalog/register", node)
     for query in QUERIES:
         agent.request("POST", "/v1/query", query)
 

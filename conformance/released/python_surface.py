@@ -1,6 +1,4 @@
-"""Check that every call that a release offered to Python programs still exists, and takes the same arguments.
-
-    python -m conformance.released.python_surface [--write COMMIT]
+"""What is offered to Python programs. `python -m conformance.released.python_surface COMMIT` records it for a release.
 
 `COMMIT/python.json` lists the public members of the exported classes and of the objects that they hand out. A
 parameter keeps its name, its position and its default's presence; a new one needs a default.
@@ -74,20 +72,6 @@ def still_takes(old: Parameters, new: Parameters) -> bool:
     )
 
 
-def main() -> int:
-    now = asyncio.run(offered())
-    if sys.argv[1:2] == ["--write"]:
-        lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(found)}" for name, found in now.items())
-        (HERE / sys.argv[2] / "python.json").write_text("{\n" + lines + "\n}\n")
-    released = [
-        (file.parent.name, *row)
-        for file in sorted(HERE.glob("*/python.json"))
-        for row in json.loads(file.read_text()).items()
-    ]
-    gone = [f"{commit} {name}" for commit, name, old in released if name not in now or not still_takes(old, now[name])]
-    print(*gone, f"{len(released) - len(gone)} passed, {len(gone)} failed", sep="\n")
-    return 1 if gone or not released else 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(found)}" for name, found in asyncio.run(offered()).items())
+    (HERE / sys.argv[1] / "python.json").write_text("{\n" + lines + "\n}\n")

@@ -1,6 +1,6 @@
 """What a check of recorded bytes is: a named case that passes or raises, or the name of a message that has no code yet.
 
-The command `python -m conformance.vectors` and the tests run the same cases. Nothing here knows what is compared.
+Nothing here knows what is compared.
 """
 
 from __future__ import annotations

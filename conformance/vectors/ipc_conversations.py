@@ -2,14 +2,13 @@
 
 Two proofs per connection: every message is decoded and encoded again, byte for byte; and what the clients of 0.5.2,
 0.6.4 and 0.7.5 sent is sent to our server, which knows the members, numbers and keys that the recorded agent knew and
-must give the recorded bytes. `python -m conformance.vectors.ipc_conversations` prints the result; `replay()` gives it.
+must give the recorded bytes. `replay()` gives the result.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -294,16 +293,3 @@ def _by_request(data: bytes) -> dict[object, list[object]]:
             seq = value[0][b"Seq"]
         found[seq].append(value[0])
     return found
-
-
-def main() -> int:
-    """Print the result; 1 when something failed."""
-    result = replay()
-    for text in (*result.failed, *(f"skipped {text}" for text in result.skipped)):
-        print(text[:400])
-    print(f"ipc: {len(result.passed)} passed, {len(result.failed)} failed, {len(result.skipped)} skipped")
-    return 1 if result.failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,1 +1,1 @@
-"""The parts of scripts/scale."""
+"""The parts of `scripts/bench scale`."""

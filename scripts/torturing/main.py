@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import tempfile
 from pathlib import Path
 
@@ -36,12 +35,8 @@ def main(words: list[str]) -> int:
     """The exit code."""
     options = parsed(words[1:])
     if not inside.is_inside():
-        reason = inside.why_not()
-        if reason:
-            in_ci = os.environ.get("CI") == "true"
-            print(f"{'FAIL' if in_ci else 'skip'} torture: {reason}")
-            print("0 passed, 1 failed" if in_ci else "0 passed, 0 failed, 1 skipped")
-            return int(in_ci)
+        if reason := inside.why_not():
+            raise SystemExit(f"torture: {reason}")
         inside.enter(words)
     from scripts.torturing.run import Torture
 

@@ -228,5 +228,4 @@ class Torture:
         if self._options.plant:
             print(f"planted {self._options.plant}: {'done' if self._planted else 'found no place'}")
         print(f"seed {self._options.seed}")
-        print(f"{self._judged + int(not wrong)} passed, {len(wrong)} failed", flush=True)
         return 1 if wrong else 0

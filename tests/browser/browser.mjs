@@ -1,7 +1,7 @@
 /**
  * Tests in a real browser: each fails too if the console complains or a request leaves the agent.
  *
- * `scripts/browser-test` starts the agents and says by the environment where they are.
+ * test_browser.py starts the agents and says by the environment where they are.
  */
 
 import assert from "node:assert/strict";

@@ -7,7 +7,7 @@ import { longestTask, workOf, workUntil } from "./measure.mjs";
 const { LARGE_PID = "", TIMES = "" } = process.env;
 
 /**
- * Judges a time only where it was asked for (`scripts/browser-test --times`): a busy machine proves nothing.
+ * Judges a time only where it was asked for (`TIMES=1`): a busy machine proves nothing.
  * @param {number} took
  * @param {number} limit
  */

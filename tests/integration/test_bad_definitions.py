@@ -12,11 +12,11 @@ import threading
 
 import pytest
 
-from tests.integration.agents import Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 IP = own("127.0.2.51")
 OUTPUT_MAX = 4096 + len("Captured 4096 of 99999999999 bytes\n...\n")

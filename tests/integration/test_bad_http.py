@@ -8,15 +8,17 @@ from __future__ import annotations
 import base64
 import json
 import re
+import time
 
 import pytest
 
-from tests.integration.agents import Agent, dial, send
 from tests.integration.test_bad_input import RSS_GROWTH_MAX
 from tests.support.addresses import own
-from tests.support.waiting import wait_for
+from tests.support.agents import Agent
+from tests.support.sockets import dial, send
+from tests.support.waiting import SLOWNESS, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 IP = own("127.0.2.22")
 LIMIT = 512 * 1024
@@ -147,9 +149,11 @@ def test_of_duplicate_keys_the_last_wins(agent):
 )
 def test_a_body_is_refused_by_its_declared_length_before_it_is_read(agent, target):
     method = "POST" if target == "/v1/query" else "PUT"
+    began = time.monotonic()
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: 10000000000\r\n\r\n"
     status, _, body = exchange(head.encode() + b"[")
     assert (status, body[:41]) == (413, b"Request body(10000000000 bytes) too large")
+    assert time.monotonic() - began < 2 * SLOWNESS
 
 
 def test_every_body_in_chunks_is_bounded_and_held_by_nobody(agent):

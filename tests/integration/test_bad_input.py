@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import socket
-import statistics
 import struct
 import threading
 import time
@@ -12,17 +11,19 @@ import zlib
 
 import pytest
 
-from tests.integration.agents import CLOSE_S, Agent, answer_to, dial, send, until_closed
 from tests.support.addresses import own
-from tests.support.waiting import wait_for
+from tests.support.agents import Agent
+from tests.support.sockets import answer_to, dial, send, until_closed
+from tests.support.waiting import SLOWNESS, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 IP = own("127.0.2.21")
 SEED = 20260723
 RSS_GROWTH_MAX = 32 * 1024 * 1024
-LATENCY_MAX_S = 1.0
-"""For the median of another client's requests during a storm: it tells a blocked agent from a busy machine."""
+LATENCY_MAX_S = 1.0 * SLOWNESS
+"""For each of another client's requests during a storm."""
+SAMPLES_MIN = 5
 
 GARBAGE_ROUNDS = 150
 
@@ -58,12 +59,14 @@ def undisturbed(agent):
 
     other = threading.Thread(target=ask)
     other.start()
-    yield
-    over.set()
-    other.join()
+    try:
+        yield
+        wait_for(lambda: len(times) >= SAMPLES_MIN, "requests of the other client")
+    finally:
+        over.set()
+        other.join()
     assert not errors
-    if len(times) > 5:
-        assert statistics.median(times) < LATENCY_MAX_S
+    assert max(times) < LATENCY_MAX_S
     wait_for(lambda: agent.descriptors() <= descriptors + 2, what="descriptors are back")
     assert agent.rss() - rss < RSS_GROWTH_MAX
     assert agent.put("/v1/kv/y", b"written after the storm")
@@ -125,7 +128,7 @@ def test_bad_bytes_on_the_server_port_are_answered_by_closing(agent, undisturbed
 def test_a_silent_connection_to_the_server_port_is_closed_after_the_handshake_timeout(agent, undisturbed):
     begin = time.monotonic()
     answer_to(IP, 8300, b"")
-    assert time.monotonic() - begin > 4.0
+    assert 4.0 < time.monotonic() - begin < 5 + 3 * SLOWNESS
 
 
 def test_yamux_floods_end_the_session_or_are_answered_within_bounds(agent, undisturbed):
@@ -341,7 +344,7 @@ def test_slow_clients_hold_nobody_up(agent, undisturbed):
 def test_an_unfinished_header_is_closed_after_ten_seconds(agent):
     begin = time.monotonic()
     answer = answer_to(IP, 8500, HEAD, timeout_s=19)
-    assert time.monotonic() - begin > 8
+    assert 8 < time.monotonic() - begin < 10 + 4 * SLOWNESS
     assert answer.startswith(b"HTTP/1.1 408")
 
 
@@ -377,7 +380,7 @@ def test_abandoned_blocking_queries_are_forgotten(agent, undisturbed, how):
         if how == "RST":
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         connection.close()
-    wait_for(lambda: agent.descriptors() <= before + 2, what="descriptors are back", timeout_s=CLOSE_S)
+    wait_for(lambda: agent.descriptors() <= before + 2, what="descriptors are back", timeout_s=1.5 * SLOWNESS)
 
 
 @pytest.mark.parametrize(("port", "most"), [(8500, 200), (8300, 100), (8301, 256)])

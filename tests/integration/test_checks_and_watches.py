@@ -10,12 +10,12 @@ import threading
 
 import pytest
 
-from tests.integration.agents import Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.processes import is_running
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 IP = own("127.0.2.31")
 CHECK_MODULE = "async def fine():\n    return 'warning', 'so so'\n"

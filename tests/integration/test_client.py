@@ -60,7 +60,7 @@ def _is_ready(agent):
         return False
 
 
-@pytest.fixture(params=[ours, pytest.param(real, marks=pytest.mark.slow)])
+@pytest.fixture(params=[ours, pytest.param(real, marks=pytest.mark.process)])
 def running(request, tmp_path):
     """Runs an agent for as long as its block lasts; each is a new one at the same address."""
     return lambda **config: request.param(tmp_path, **config)
@@ -299,7 +299,7 @@ async def test_tls_is_verified_both_ways(running, tmp_path, monkeypatch):
     await until_clean()  # asyncio ends a TLS connection when it has read the peer's end
 
 
-@pytest.mark.slow
+@pytest.mark.process
 async def test_a_token_is_sent_and_a_refusal_ends_a_watch(tmp_path):
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}
     async with (

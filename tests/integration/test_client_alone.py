@@ -17,13 +17,13 @@ def alone(*arguments):
     return subprocess.run(command, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=120)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_the_blocking_client_works_and_the_rest_says_what_it_needs(consul):
     done = alone(ROOT / "tests" / "support" / "client_alone.py", consul.url)
     assert (done.stdout, done.stderr) == ("the blocking client works alone\n", "")
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_the_command_of_the_agent_says_what_it_needs():
     done = alone("-m", "pyconsul_agent", "agent", "-dev")
     assert done.returncode == 1 and done.stderr.startswith("Error: this command needs ")

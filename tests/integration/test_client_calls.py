@@ -71,7 +71,7 @@ def ours():
         yield agent.url
 
 
-@pytest.fixture(scope="module", params=["ours", pytest.param("real", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["ours", pytest.param("real", marks=pytest.mark.process)])
 def shared(request):
     """The URL of the real Consul, which all tests share; None for ours."""
     return request.getfixturevalue("real") if request.param == "real" else None

@@ -22,7 +22,7 @@ from pyconsul_agent.api.transport import is_blocking
 from pyconsul_agent.config.options import Limits
 from tests.support.fault_proxy import DAMAGES, PAUSED, REFUSALS, FaultProxy
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 PATIENCE_S = 60.0
 PAUSE_S = 0.02

@@ -13,14 +13,14 @@ import pytest
 from pyconsul_agent.agent.cloud.discovery import aws_addresses
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
-from tests.integration.agents import Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.cloud import aws_environment, ec2_error, ec2_page, web_server
 from tests.support.loops import run_async
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 TAG = {"provider": "aws", "tag_key": "role", "tag_value": "a b&c"}
 KEYS = {"access_key_id": "HUSH1", "secret_access_key": "HUSH2", "session_token": "HUSH3"}

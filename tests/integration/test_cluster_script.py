@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.addresses import own
-from tests.support.waiting import until
+from tests.support.waiting import SLOWNESS, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 60.0
 
@@ -76,7 +76,7 @@ def test_ctrl_c_lets_all_leave_within_ten_seconds(terminal, tmp_path):
     assert "Consul agent running!" not in terminal.text
     terminal.process.send_signal(signal.SIGINT)
     terminal.shows("Ctrl-C again ends them at once")
-    assert terminal.process.wait(PATIENCE_S) == 0
+    assert terminal.process.wait(10 * SLOWNESS) == 0
     terminal.shows("server3 has left in .* exit code 0")
     assert terminal.agents() == []
 

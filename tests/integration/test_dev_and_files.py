@@ -9,13 +9,13 @@ import socket
 
 import pytest
 
-from tests.integration.agents import Agent
 from tests.support.addresses import own
-from tests.support.waiting import wait_for
+from tests.support.agents import Agent
+from tests.support.waiting import SLOWNESS, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 IP = own("127.0.2.41")
-ELECTION_S = 5.0
+ELECTION_S = 1.0 * SLOWNESS
 """The least that an agent without `-dev` waits for a leader before it stands itself."""
 
 

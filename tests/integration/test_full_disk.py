@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 
-from tests.integration.agents import Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.process,
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system"),
 ]
 VALUE = b"x" * 200_000

@@ -9,7 +9,7 @@ import pytest
 from tests.integration.torture import Cluster, Torture, check
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 
 def test_no_acknowledged_write_is_lost_when_servers_are_killed_and_paused(tmp_path):

@@ -63,12 +63,12 @@ def interpreters():
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_a_seed_gives_one_digest_on_all_interpreters():
     assert {digest_of(python) for python in interpreters()} == {digest_of(sys.executable)}
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_what_stands_on_asyncio_works_on_all_interpreters():
     files = sorted(str(path) for part in ("env", "runtime") for path in (ROOT / "tests/unit" / part).glob("test_*.py"))
     for python in interpreters():

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.agents import Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 SERVER = ("-server", "-bootstrap")
 
 

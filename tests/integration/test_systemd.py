@@ -6,11 +6,12 @@ import socket
 
 import pytest
 
-from tests.integration.agents import PATIENCE_S, Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.processes import ROOT
+from tests.support.waiting import PATIENCE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 UNIT = (ROOT / "examples/systemd/pyconsul.service").read_text()
 

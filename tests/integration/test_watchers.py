@@ -9,12 +9,12 @@ import time
 
 import pytest
 
-from tests.integration.agents import Agent
 from tests.support.acl import MANAGEMENT
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 PAIRS = int(os.environ.get("WATCH_PAIRS", "100"))
 WATCHERS = 10

@@ -15,8 +15,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.integration.agents import Agent
 from tests.support.addresses import own
+from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
 KEYS = 8

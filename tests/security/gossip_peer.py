@@ -10,8 +10,8 @@ from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Ack, Ping, decode_message, encode_message
 from pyconsul_agent.wire.gossip_packet import open_packet_body
-from tests.integration.agents import PATIENCE_S, answer_to
-from tests.support.waiting import until
+from tests.support.sockets import answer_to
+from tests.support.waiting import PATIENCE_S, until
 
 LAN_PORT = 8301
 REPEAT_S = 0.25

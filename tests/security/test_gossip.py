@@ -21,13 +21,14 @@ from pyconsul_agent.wire.gossip_crypto import NONCE_LENGTH, seal_packet, seal_st
 from pyconsul_agent.wire.gossip_packet import add_crc, compress_message, open_packet_body, pack_compounds
 from pyconsul_agent.wire.gossip_stream import StreamReader
 from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, UserEventMessage, encode, encode_tags
-from tests.integration.agents import Agent, dial
 from tests.integration.test_bad_input import lzw_bomb
 from tests.security.gossip_peer import LAN_PORT, SILENCE_S, Stranger, exchange
 from tests.support.addresses import own
+from tests.support.agents import Agent
+from tests.support.sockets import dial
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 SERVER, CLIENT, SEALED, STRANGER = (own(f"127.0.48.{number}") for number in (1, 2, 3, 9))
 KEY, WRONG_KEY = bytes(range(32)), bytes(range(1, 33))

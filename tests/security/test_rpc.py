@@ -20,10 +20,11 @@ import pytest
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader, encode_request
-from tests.integration.agents import CLOSE_S, Agent, dial, send
 from tests.support.addresses import own
+from tests.support.agents import Agent
+from tests.support.sockets import CLOSE_S, dial, send
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.process
 
 IP, PEER = own("127.0.2.61"), own("127.0.2.62")
 """Where bad peers come from: limits count per address."""

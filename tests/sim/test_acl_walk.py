@@ -260,7 +260,7 @@ def test_the_largest_body_without_a_token_is_refused_undecoded_on_every_route():
     simulate(scenario)
 
 
-@pytest.mark.parametrize("size", [2**19, pytest.param(netrpc.BODY_BYTES_MAX, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [2**19, pytest.param(netrpc.BODY_BYTES_MAX, marks=pytest.mark.heavy)])
 def test_a_large_call_without_a_token_is_refused_undecoded_by_every_method(size):
     many = [{}] * 200_000
     body = msgpack.pack({"Datacenter": "dc1", "Ops": many, "Checks": many, "Payload": b"x" * (size - 400_100)})

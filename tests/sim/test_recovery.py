@@ -115,7 +115,7 @@ def test_the_servers_differ_in_what_they_hold():
 
 @pytest.mark.parametrize(
     "survivors",
-    [pytest.param(subset, marks=[pytest.mark.slow] if len(subset) > 3 else []) for subset in SUBSETS],
+    [pytest.param(subset, marks=[pytest.mark.heavy] if len(subset) > 3 else []) for subset in SUBSETS],
     ids=lambda subset: "".join(map(str, subset)),
 )
 def test_survivors_keep_every_acknowledged_write_in_any_order_of_starts(survivors):

@@ -1,4 +1,4 @@
-"""The small form of scripts/scale."""
+"""The small form of `scripts/bench scale`."""
 
 import pytest
 

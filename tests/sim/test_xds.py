@@ -1,4 +1,4 @@
-"""xDS streams of whole agents, in virtual time. Real Envoys take them in `conformance.mesh.envoy`."""
+"""xDS streams of whole agents, in virtual time. Real Envoys take them in conformance/mesh."""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Gateways, exposed checks and what a proxy cannot honor, in virtual time. Real Envoys: `conformance.mesh.envoy`."""
+"""Gateways, exposed checks and what a proxy cannot honor, in virtual time. Real Envoys: conformance/mesh."""
 
 import asyncio
 import json

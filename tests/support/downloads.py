@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.support.network import online
+
 NO_DOWNLOAD = re.compile(
     r"Could not find a version|No matching distribution|Read timed out|(?:Failed|Unable) to fetch|Couldn't download"
     r"|Temporary failure (?:in name resolution|resolving)|npm (?:ERR!|error) (?:network|code E(?:[45]\d\d|[A-Z_]+))"
@@ -25,7 +27,8 @@ def run_download(command: Sequence[str | Path], **options: Any) -> subprocess.Co
     """`subprocess.run` with the output kept as text. Only a failed download is repeated, no other failure."""
     pauses = list(PAUSES_S)
     while True:
-        done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, **options)
+        with online():
+            done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, **options)
         if not (done.returncode and pauses and NO_DOWNLOAD.search(done.stdout + done.stderr)):
             return done
         print(f"{Path(command[0]).name} could not download, and tries again", file=sys.stderr, flush=True)

@@ -1,7 +1,7 @@
 """An HTTP answer out of bytes, taken as widely as Go's client takes it: what is asked of it is mostly its status. Pure.
 
 llhttp refuses heads that Go takes, whatever its leniencies: a repeated `Content-Length`, a space in a header's name,
-two spaces before the status code, HTTP/1.2. `conformance.checks` compares this reader with Consul.
+two spaces before the status code, HTTP/1.2. conformance/test_checks.py compares this reader with Consul.
 """
 
 from __future__ import annotations

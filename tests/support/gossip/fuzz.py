@@ -1,7 +1,7 @@
 """Bytes that no agent sends, for a member: mutated packets and streams through decoders and both cores.
 
 Whatever comes, only DecodeError may come out of a decoder and nothing out of a core, and what a member keeps stays
-within its bounds. Everything follows from the seed; `scripts/fuzz gossip` counts, `run_one` repeats one life.
+within its bounds. Everything follows from the seed; `run_one` repeats one life.
 """
 
 from __future__ import annotations

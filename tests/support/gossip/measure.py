@@ -1,6 +1,6 @@
 """What a large pool costs and how fast it is: how soon all know of a join and of a death, processor time, memory.
 
-Each function gives a small report; the targets are in `docs/reliability.md`, `scripts/pool` prints both.
+Each function gives a small report; the targets are in `docs/reliability.md`, `scripts/bench pool` prints the costs.
 """
 
 from __future__ import annotations

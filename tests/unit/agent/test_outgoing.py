@@ -5,7 +5,6 @@ import gzip
 
 import pytest
 
-from conformance.checks import REFUSED, TAKEN, WITHOUT_BODY
 from pyconsul_agent.agent.outgoing import answer as answers
 from pyconsul_agent.agent.outgoing.answer import Head, Tail
 from pyconsul_agent.agent.outgoing.proxies import Proxies
@@ -13,6 +12,7 @@ from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
+from tests.support.check_answers import REFUSED, TAKEN, WITHOUT_BODY
 from tests.support.checks import WebServer, client_of
 from tests.support.loops import run_sim
 

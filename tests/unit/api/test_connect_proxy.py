@@ -161,7 +161,7 @@ async def test_the_connector_sends_nothing_in_clear(consul):
                 await session.get("https://db.service.consul/", ssl=False)
 
 
-@pytest.mark.slow
+@pytest.mark.process
 async def test_the_command_registers_itself_and_leaves_at_a_signal(consul):
     async def registered():
         return list((await consul.send("GET", "/v1/agent/services")).json())

@@ -1,4 +1,4 @@
-"""The start and stop of web applications. `scripts/stranger` runs examples/frameworks under their real servers."""
+"""The start and stop of web applications. conformance/test_installation.py has real servers."""
 
 import asyncio
 import os

@@ -22,6 +22,7 @@ import pyconsul_agent
 from pyconsul_agent import Agent, Cluster, ConsulError, sync
 from pyconsul_agent.env.loopback import free_place
 from pyconsul_agent.errors import ConfigError
+from tests.support.waiting import SLOWNESS
 
 
 @pytest.fixture(autouse=True)
@@ -101,7 +102,7 @@ async def test_a_waiting_request_ends_with_the_agent(consul):
     await consul.kill()
     with pytest.raises(ConsulError, match="server-1 ended before it had answered GET /v1/kv/a"):
         await waiting
-    assert time.monotonic() - began < 60
+    assert time.monotonic() - began < 5 * SLOWNESS
 
 
 async def test_clusters_lose_and_regain_servers():

@@ -10,6 +10,7 @@ import pytest
 from pyconsul_agent import Agent, Cluster, ConsulError
 from pyconsul_agent.env.loop_thread import TurnableLoop
 from tests.support.loops import run_async
+from tests.support.waiting import SLOWNESS
 
 HOST = "127.21.8.1"
 
@@ -34,7 +35,7 @@ async def test_ttl_checks_expire_and_sessions_end_without_waiting(consul):
     assert (await consul.kv.entry("lock")).session == session
     await consul.advance("10m")
     assert (await consul.kv.entry("lock")).session == ""
-    assert time.monotonic() - began < 300
+    assert time.monotonic() - began < 30 * SLOWNESS
     assert consul.is_leader
 
 

@@ -13,7 +13,7 @@ from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.resolver import RealResolver
 from pyconsul_agent.errors import DialError, NetError
 from tests.support.loops import run_async
-from tests.support.waiting import wait_for
+from tests.support.waiting import SLOWNESS, wait_for
 
 both_loops = pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
 
@@ -44,7 +44,7 @@ def test_names_without_an_answer_hold_up_nobody(silent, uvloop):
         began = time.monotonic()
         assert await names.resolve("quick") == ["192.0.2.1"]
         assert await names.resolve("10.0.0.7") == ["10.0.0.7"]
-        assert time.monotonic() - began < 60
+        assert time.monotonic() - began < 5 * SLOWNESS
         for task in waiting:
             task.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
@@ -53,7 +53,7 @@ def test_names_without_an_answer_hold_up_nobody(silent, uvloop):
 
     began = time.monotonic()
     run_async(scenario(), uvloop=uvloop)
-    assert time.monotonic() - began < 100, "and the loop ends without them"
+    assert time.monotonic() - began < 10 * SLOWNESS, "and the loop ends without them"
 
 
 def test_look_ups_are_bounded_and_a_name_may_be_asked_again(silent):

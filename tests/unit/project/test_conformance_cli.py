@@ -80,10 +80,8 @@ def test_files_must_be_there_with_their_mode(tmp_path):
     assert judged(run, folder=tmp_path) == []
 
 
-def test_every_run_that_must_pass_is_recorded_and_can_be_made():
-    runs = {run["name"]: run for run in cli.load(cli.GOLDEN)}
-    assert cli.listed() <= set(runs)
-    assert not [name for name in cli.listed() if cli.why_not(runs[name])]
+def test_only_recorded_runs_differ_on_purpose():
+    assert set(cli.ON_PURPOSE) <= {run["name"] for run in cli.load(cli.GOLDEN)}
 
 
 @pytest.mark.parametrize("setup", ["cluster", "acl"])

@@ -1,4 +1,4 @@
-"""The pins of the clients that are driven against us, and what the program makes of a client that is missing."""
+"""The pins of the clients that are driven against us, and their installation."""
 
 import json
 import re
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from conformance.clients import __main__ as clients
 from conformance.clients import installs
 from conformance.clients.installs import HERE
 from tests.support.programs import Missing
@@ -63,24 +62,3 @@ def test_an_installation_that_broke_off_is_made_again(monkeypatch, tmp_path):
     installs.installed("a", (pins,), install)
     installs.installed("a", (pins,), install)
     assert len(made) == 2
-
-
-@pytest.mark.parametrize(("ci", "counted"), [("true", (0, 1, 0)), ("", (0, 0, 1))])
-def test_a_client_that_cannot_be_had_fails_in_ci_and_is_skipped_elsewhere(monkeypatch, capsys, ci, counted):
-    def missing(scenario):
-        raise Missing("no such package")
-
-    monkeypatch.setenv("CI", ci)
-    monkeypatch.setitem(clients.CLIENTS, "patroni", missing)
-    checks = clients.drive("patroni", False, ())
-    assert (checks.passed, checks.failed, checks.skipped) == counted
-    assert "no such package" in capsys.readouterr().out
-
-
-def test_a_scenario_that_raises_is_a_failure(monkeypatch, capsys):
-    def broken(scenario):
-        raise KeyError("m1")
-
-    monkeypatch.setitem(clients.CLIENTS, "patroni", broken)
-    assert clients.drive("patroni", False, ()).failed == 1
-    assert "KeyError" in capsys.readouterr().out

@@ -1,5 +1,6 @@
 """Mixed clusters: what is asked of a real client, and how its answers are compared."""
 
+import contextlib
 import json
 import socket
 from dataclasses import replace
@@ -7,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from conformance.agents import Checks
 from conformance.http.compare import Observed
 from conformance.mixed import api as mixed_api
 from conformance.mixed import client as mixed_client
@@ -145,9 +145,8 @@ SUSPECT = "[WARN]  agent.client.memberlist.lan: memberlist: Suspect server1 has 
 
 @pytest.mark.parametrize(("count", "good"), [(0, True), (129, True), (131, False), (600, False)])
 def test_suspicions_of_a_busy_machine_are_allowed_and_those_of_pings_that_nobody_understands_are_not(count, good):
-    checks = Checks()
-    mixed_client.calm(checks, *clients(*[SUSPECT] * count), 600.0)
-    assert (checks.failed == 0) is good
+    with contextlib.nullcontext() if good else pytest.raises(AssertionError, match="doubts others seldom"):
+        mixed_client.calm(*clients(*[SUSPECT] * count), 600.0)
 
 
 def test_complaints_are_told_apart_by_what_they_say_not_by_numbers():

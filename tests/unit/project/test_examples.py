@@ -55,7 +55,7 @@ def test_the_shop_notices_that_a_stock_failed():
     assert re.search(r"\b3 passed in", pytest_in("discovery"))
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_flask_under_gunicorn_is_restarted_without_a_failed_request():
     assert re.search(r"\b4 passed in", pytest_in("flask_gunicorn"))
 

@@ -1,10 +1,17 @@
-"""The table of mutants fits the code; that the tests notice them is proved by scripts/mutants."""
+"""The table of mutants fits the code, and the tests notice each of them."""
 
+import os
+import random
+import resource
+import shutil
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from scripts.mutations import MUTANTS, SUITES
+from tests.support.mutations import MUTANTS, SUITES
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -20,3 +27,62 @@ def test_every_mutant_has_a_name_and_a_suite_of_tests():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 30
     for mutant in MUTANTS:
         assert all((ROOT / "tests" / "unit" / f"{file}.py").exists() for file in SUITES[mutant.suite])
+
+
+PROCESSOR_S = 300
+"""A mutant that makes the tests go round for ever is noticed too. Counted in processor time: a busy machine, on which
+healthy tests take long, proves nothing."""
+
+
+TIMEOUT_S = 1800
+
+
+def limited() -> None:
+    """In the child: an end to its processor time."""
+    resource.setrlimit(resource.RLIMIT_CPU, (PROCESSOR_S, PROCESSOR_S + 5))
+
+
+DRAWN = random.Random(1).sample(MUTANTS, 5)
+"""Those that CI tries."""
+
+
+def run_suite(suite, folder, mutant=None):
+    """pytest's exit code and output for a suite, on a copy of the package with the mutant in it."""
+    for entry in ROOT.iterdir():
+        if entry.name not in ("pyconsul_agent", ".git", ".hypothesis"):
+            (folder / entry.name).symlink_to(entry)
+    shutil.copytree(ROOT / "pyconsul_agent", folder / "pyconsul_agent")
+    if mutant:
+        path = folder / "pyconsul_agent" / mutant.file
+        path.write_text(path.read_text(encoding="utf-8").replace(mutant.old, mutant.new), encoding="utf-8")
+    files = [os.path.normpath(f"tests/unit/{file}.py") for file in SUITES[suite]]
+    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    env |= {"PYTHONPATH": str(folder), "HYPOTHESIS_STORAGE_DIRECTORY": str(folder / ".hypothesis")}
+    try:
+        done = subprocess.run(
+            [sys.executable, "-m", "pytest", "-x", "--tb=line", *files], cwd=folder, env=env, timeout=TIMEOUT_S,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, preexec_fn=limited,
+        )  # fmt: skip
+    finally:
+        shutil.rmtree(folder)
+    return done.returncode, (done.stdout + done.stderr)[-3000:]
+
+
+def by_tier(values, drawn, name):
+    return [
+        pytest.param(each, id=name(each), marks=pytest.mark.heavy if each in drawn else pytest.mark.long)
+        for each in values
+    ]
+
+
+@pytest.mark.parametrize("suite", by_tier(SUITES, [mutant.suite for mutant in DRAWN], str))
+def test_a_suite_passes_without_a_mutant(suite, tmp_path):
+    """Else its failure would prove nothing."""
+    code, output = run_suite(suite, tmp_path)
+    assert code == 0, output
+
+
+@pytest.mark.parametrize("mutant", by_tier(MUTANTS, DRAWN, lambda mutant: mutant.name))
+def test_a_mutant_is_noticed(mutant, tmp_path):
+    code, output = run_suite(mutant.suite, tmp_path, mutant)
+    assert code in (pytest.ExitCode.TESTS_FAILED, -signal.SIGXCPU), output

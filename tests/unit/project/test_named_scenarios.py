@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.mutations import MUTANTS
+from tests.support.mutations import MUTANTS
 
 TESTS = Path(__file__).resolve().parents[2]
 TABLE = (TESTS / "scenarios" / "README.md").read_text().partition("## Classic bugs")[2].partition("\n## ")[0]

@@ -312,14 +312,11 @@ def test_a_server_may_end_by_itself_only_when_its_disk_was_damaged_or_full(
     assert server.done == done
 
 
-@pytest.mark.parametrize(
-    ("ci", "code", "last"), [("true", 1, "0 passed, 1 failed"), ("", 0, "0 passed, 0 failed, 1 skipped")]
-)
-def test_a_machine_without_what_is_needed_skips_or_fails_in_ci(monkeypatch, capsys, ci, code, last):
-    monkeypatch.setenv("CI", ci)
+def test_a_machine_without_what_is_needed_is_told_so(monkeypatch):
+    monkeypatch.delenv(inside.MARK, raising=False)
     monkeypatch.setattr(inside, "why_not", lambda: "no nft")
-    assert main.main(["torture"]) == code
-    assert capsys.readouterr().out.splitlines()[-1] == last
+    with pytest.raises(SystemExit, match="torture: no nft"):
+        main.main(["torture"])
 
 
 @pytest.mark.parametrize(

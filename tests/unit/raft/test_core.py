@@ -927,7 +927,7 @@ def test_refused_votes_are_remembered_until_a_leader_is_heard():
     assert one.raft.refusals == {}
 
 
-# --- faults that scripts/mutants found unnoticed ------------------------------------------------------------------
+# --- faults that mutants found unnoticed ------------------------------------------------------------------
 
 
 def candidate_of(count):

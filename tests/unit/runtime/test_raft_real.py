@@ -77,7 +77,7 @@ class Local:
         await self.worker.close()
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_three_real_servers_elect_replicate_fail_over_and_install_a_snapshot(tmp_path):
     async def scenario():
         env = real_env()

@@ -410,7 +410,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.process
 @pytest.mark.parametrize("what", ["terms", "entries"])
 def test_acknowledged_transactions_survive_kill_9(tmp_path, what):
     root = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))

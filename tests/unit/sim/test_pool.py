@@ -1,4 +1,4 @@
-"""Short forms of what `scripts/pool` and `scripts/fuzz` prove at length, and seeds that found faults."""
+"""Short forms of what gossip/test_long_runs.py proves at length, and seeds that found faults."""
 
 import pytest
 

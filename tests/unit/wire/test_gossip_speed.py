@@ -1,4 +1,4 @@
-"""The frequent messages have coders of their own, for speed (`scripts/pool large`): they say what general ones say."""
+"""The frequent messages have coders of their own, for speed (`scripts/bench pool`): they say what general ones say."""
 
 import pytest
 from hypothesis import given

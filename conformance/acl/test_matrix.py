@@ -1,0 +1,26 @@
+"""Every request as every kind of token is answered as the recorded 1.10.11 did."""
+
+import functools
+
+import pytest
+
+from conformance.acl.matrix import expected, replay
+from tests.support.acl_cluster import simulate
+
+WANTED = {
+    policy: expected("answers.json", policy) | expected("differences.json", policy) for policy in ("deny", "allow")
+}
+REQUESTS = [(policy, title) for policy, rows in WANTED.items() for title in dict.fromkeys(title for title, _ in rows)]
+
+
+@functools.cache
+def answers(policy):
+    return simulate(functools.partial(replay, policy, WANTED[policy]))
+
+
+@pytest.mark.parametrize(("policy", "title"), REQUESTS)
+def test_a_request_is_answered_as_recorded_for_each_token(policy, title):
+    def by_token(rows):
+        return {token: answer for (each, token), answer in rows.items() if each == title}
+
+    assert by_token(answers(policy)) == by_token(WANTED[policy])

@@ -1,0 +1,127 @@
+"""ACLs with default deny beside a real Consul: as each other's client agent, in one quorum, as command line."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from conformance.acl import commands as acl_commands
+from conformance.acl.calls import LISTS, manage, ready, status
+from pyconsul_agent.cli.dns_question import trouble_with
+from tests.support.acl import DEFAULT_DENY
+from tests.support.agents import Agent, Program, Start, leader_known
+from tests.support.issuer import Issuer
+from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.process
+
+
+WAIT_S = 90.0
+FLAGS = (
+    '-hcl=acl { token_ttl = "200ms" policy_ttl = "200ms" role_ttl = "200ms" }',
+    "-hcl=autopilot { cleanup_dead_servers = false }",
+    "-retry-interval=1s",
+)
+QUICK_ELECTION = "-hcl=performance { raft_multiplier = 1 }"
+
+
+def team(agent: Agent, name: str) -> dict[str, Any]:
+    """The token of a login that may write the keys and the service of this name, by a role and its policy."""
+    issuer = Issuer()
+    manage(
+        agent,
+        "PUT",
+        "acl/policy",
+        {"Name": name, "Rules": f'key_prefix "{name}/" {{ policy = "write" }} agent_prefix "" {{ policy = "read" }}'},
+    )
+    manage(
+        agent,
+        "PUT",
+        "acl/role",
+        {"Name": name, "Policies": [{"Name": name}], "ServiceIdentities": [{"ServiceName": name}]},
+    )
+    manage(agent, "PUT", "acl/auth-method", {"Name": name, "Type": "jwt", "MaxTokenTTL": "1h", "Config": issuer.config})
+    manage(agent, "PUT", "acl/binding-rule", {"AuthMethod": name, "BindType": "role", "BindName": "${value.user}"})
+    answer = agent.request("POST", "/v1/acl/login", {"AuthMethod": name, "BearerToken": issuer.jwt(name)})
+    assert answer.status == 200, answer.body
+    return dict(answer.body)
+
+
+def client_at(server: Agent, client: Agent) -> None:
+    """What the client forwards, what it decides itself, and what it does with tokens of its own."""
+    ready(server, client)
+    secret = team(client, "web")["SecretID"]
+    for what, token, request, wanted in (
+        ("its keys", secret, ("PUT", "kv/web/a"), 200),
+        ("other keys", secret, ("PUT", "kv/db/a"), 403),
+        ("the agent, by the role's policy", secret, ("GET", "agent/self"), 200),
+        ("its service", secret, ("PUT", "agent/service/register", {"Name": "web"}), 200),
+        ("another service", secret, ("PUT", "agent/service/register", {"Name": "db"}), 403),
+        ("keys without a token", "", ("GET", "kv/web/a"), 403),
+        ("the agent without a token", "", ("GET", "agent/self"), 403),
+        ("an unknown token", "unknown", ("GET", "agent/services"), 403),
+    ):
+        assert status(client, token, *request) == wanted, f"{what}: {wanted}"
+    wait_for(lambda: manage(server, "GET", "catalog/service/web"), "the service reaches the catalog")
+    assert client.peek("/v1/catalog/service/web") == [], "it is hidden without a token"
+    question = client.address, DNS_PORT, "web.service.consul"
+    wait_for(lambda: trouble_with(*question) == "NXDOMAIN", "and from DNS")
+    manage(client, "PUT", "agent/token/default", {"Token": secret})
+    wait_for(lambda: not trouble_with(*question), "DNS has it with a default token")
+    assert status(client, secret, "POST", "acl/logout") == 200, "logout"
+    assert status(client, secret, "GET", "kv/web/a") == 403, "the server refuses the token at once"
+    wait_for(lambda: status(client, secret, "GET", "agent/self") == 403, "the client after its TTL")
+
+
+def test_each_make_is_a_client_agent_of_the_other(start: Start, net: str, real: Program) -> None:
+    """A server of each make with a client agent of the other; then each server gets the other make's commands."""
+    alone = ("-server", "-bootstrap", QUICK_ELECTION, DEFAULT_DENY, *FLAGS)
+    ours, theirs = start(OURS, "our-server", f"{net}.1", *alone), start(real, "real-server", f"{net}.2", *alone)
+    for number, program, name, server in ((3, real, "real-client", ours), (4, OURS, "our-client", theirs)):
+        print(f"...  {name} at {server.name}", flush=True)
+        ready(server)
+        client = start(program, name, f"{net}.{number}", f"-retry-join={server.address}", DEFAULT_DENY, *FLAGS)
+        client_at(server, client)
+    acl_commands.compare(real, our_server=ours, real_server=theirs)
+
+
+def rows_at(server: Agent) -> set[tuple[object, ...]]:
+    """What identifies each ACL object in a server's own copy of the state."""
+    fields = ("AccessorID", "ID", "Name", "Hash", "ExpirationTime", "CreateIndex", "ModifyIndex")
+    return {(kind, *map(row.get, fields)) for kind in LISTS for row in manage(server, "GET", f"acl/{kind}?stale")}
+
+
+def agree(servers: list[Agent], secret: str, name: str) -> None:
+    """All hold the same objects, and each judges the token by its own copy."""
+    wait_for(
+        lambda: all(rows_at(s) == rows_at(servers[0]) for s in servers[1:]),
+        timeout_s=WAIT_S,
+        every_s=0.2,
+        what="equal ACL tables",
+    )
+    for server in servers:
+        found = [status(server, secret, "GET", f"kv/{prefix}/none?stale") for prefix in (name, "other")]
+        assert found == [404, 403], f"{server.name} has the same objects and enforces those of {name}"
+
+
+def test_each_make_leads_a_mixed_quorum(start: Start, net: str, real: Program) -> None:
+    """One real server and two of ours; each make leads once, and the other gets what it writes."""
+    flags = ("-server", f"-retry-join={net}.11", DEFAULT_DENY, *FLAGS)
+    # Only one is told how many to expect, so only that one can stand first.
+    theirs = start(real, "real", f"{net}.11", "-bootstrap-expect=3", *flags)
+    ours = [start(OURS, f"ours{number}", f"{net}.1{number}", *flags) for number in (2, 3)]
+    ready(theirs, *ours)
+    assert leader_known(ours[0]) == f"{theirs.address}:{SERVER_PORT}", "the real server leads"
+    first = team(ours[0], "first")
+    agree([theirs, *ours], first["SecretID"], "first")
+    theirs.kill()
+    wait_for(lambda: manage(ours[0], "PUT", "kv/led"), timeout_s=WAIT_S, what="one of ours leads")
+    second = team(ours[0], "second")
+    manage(ours[0], "DELETE", f"acl/token/{first['AccessorID']}")
+    theirs.start(f"-retry-join={ours[0].address}")
+    ready(theirs)
+    agree([theirs, *ours], second["SecretID"], "second")
+    assert status(theirs, first["SecretID"], "GET", "kv/first/a?stale") == 403, "a deleted token is gone there"
+    agree([theirs, *ours], team(theirs, "forwarded")["SecretID"], "forwarded")

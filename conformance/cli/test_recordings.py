@@ -1,0 +1,39 @@
+"""Our command line says what Consul 1.10.11 said.
+
+The runs of a set-up share its agents, and some build on earlier ones.
+"""
+
+import signal
+
+import pytest
+
+from conformance.cli.replay import GOLDEN, ON_PURPOSE, SETUPS, load, problems_of
+from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
+
+pytestmark = pytest.mark.process
+
+RUNS = [
+    pytest.param(name, run, id=f"{name}-{run['name']}")
+    for name in SETUPS
+    for run in load(GOLDEN)
+    if run["setup"].removesuffix("-denied") == name and run["name"] not in ON_PURPOSE
+]
+
+
+@pytest.fixture(scope="module")
+def setup(request):
+    # A shell starts what runs in the background deaf to interrupts, and so would be the commands that are ended by one.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(PRESENT_VERSION_VARIABLE, CONSUL_VERSION)
+        made = SETUPS[request.param]()
+        try:
+            made.start()
+            yield made
+        finally:
+            made.stop()
+
+
+@pytest.mark.parametrize(("setup", "run"), RUNS, indirect=["setup"])
+def test_a_command_says_what_was_recorded(setup, run):
+    assert problems_of(run, setup) == []

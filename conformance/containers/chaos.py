@@ -1,0 +1,260 @@
+"""The run: seeded events in the lives of containers, a stopwatch, and the questions at the end."""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from conformance.containers.engine import Containers, Node
+from conformance.containers.load import Load, ask
+
+LEADER_S, MEDIAN_S = 10.0, 3.0
+PATIENCE_S = 60.0
+"""How long a leader is waited for, to tell late from never."""
+SETTLE_S = 90.0
+"""How long the catalog may take to catch up at the end."""
+SHOWN_MAX = 5
+PLACES = range(11, 60)
+"""Last parts of the addresses that containers may have."""
+
+
+class Chaos:
+    """One run. `say` gets a line per event."""
+
+    def __init__(self, at: Containers, seed: int, say: Callable[[str], None]) -> None:
+        self._at, self._say = at, say
+        self._chance = random.Random(seed)
+        clients = [node.name for node in at.nodes.values() if not node.is_server]
+        self._load = Load({name: at.host(node) for name, node in at.nodes.items()}, clients, seed)
+        self._voters: dict[str, str] = {}
+        """Names of the voters by their IDs, as raft's configuration was last seen."""
+        self._replaced: set[str] = set()
+        """IDs of servers that lost their volume. The container of that name is another server, without a vote yet."""
+        self._returns: list[tuple[float, str]] = []
+        """How long writes waited for a leader, and after which event."""
+        self._events: dict[str, Callable[[], str]] = {
+            "stop": self._stop_some,
+            "kill": self._kill_some,
+            "remove": self._remove_some,
+            "replace": self._replace_one,
+            "exchange": self._exchange,
+            "pause": self._pause_one,
+            "cut": self._cut_one,
+            "all down": self._all_down,
+        }
+
+    def run(self, minutes: float) -> list[tuple[str, str]]:
+        """(what was to hold, "" or what was seen instead)."""
+        self._at.create_network()
+        for node in self._at.nodes.values():
+            self._at.create(node)
+        self._load.start()
+        try:
+            self._leader_returns("first start", time.monotonic())
+            deadline = time.monotonic() + minutes * 60
+            while time.monotonic() < deadline:
+                self._event()
+            self._heal_all("the end")
+        finally:
+            self._load.stop()
+        return self._verdicts()
+
+    # --- events -----------------------------------------------------------------------------------------------------
+
+    def _event(self) -> None:
+        """Something happens, and most times all is well again a little later."""
+        if all(node.state != "up" for node in self._at.nodes.values()):
+            self._heal_all("nobody left")
+        self._look_at_voters()
+        leader = self._leader()
+        kind = self._chance.choice(list(self._events))
+        what = self._events[kind]()
+        done = time.monotonic()
+        self._say(f"{what}  (leader was {leader or 'nobody'})")
+        if self._can_elect(leader):
+            self._leader_returns(what, done, counts=not leader or leader in what)
+        if self._chance.random() < 0.8:
+            self._heal_all(what)
+        time.sleep(self._chance.uniform(0, 3))
+
+    def _some(self, most: int, *, least: int = 1) -> list[Node]:
+        """Nodes that are up, drawn, in an order that is drawn too."""
+        up = [node for node in self._at.nodes.values() if node.state == "up"]
+        return self._chance.sample(up, min(len(up), self._chance.randint(least, most)))
+
+    def _each(self, what: str, nodes: list[Node], action: Callable[[Node], None]) -> str:
+        for node in nodes:
+            action(node)
+        return f"{what} {', '.join(node.name for node in nodes) or 'nobody'}"
+
+    def _stop_some(self) -> str:
+        return self._each("stop", self._some(3), self._at.stop)
+
+    def _kill_some(self) -> str:
+        return self._each("kill", self._some(3), self._at.kill)
+
+    def _remove_some(self) -> str:
+        """They come back as other containers, elsewhere, on their volumes."""
+        nodes = self._some(3)
+        text = self._each("remove, volume kept,", nodes, self._at.remove_container)
+        self._move(nodes)
+        return text
+
+    def _replace_one(self) -> str:
+        """A container without its volume: another node with the old name. Only one at a time is no loss of data."""
+        if self._voters_up() < len(self._at.servers):
+            return self._pause_one()
+        node = self._some(1)[0]
+        self._at.remove_container(node, with_data=True)
+        self._replaced |= {id_ for id_, name in self._voters.items() if name == node.name}
+        if not node.is_server:
+            self._load.forget(node.name)
+        self._at.create(node)
+        return f"replace {node.name}, without its volume"
+
+    def _exchange(self) -> str:
+        """Two stop, or die, and have each other's address when they return."""
+        nodes = self._some(2, least=2)
+        text = self._each("exchange addresses of", nodes, self._chance.choice([self._at.stop, self._at.kill]))
+        self._at.readdress(nodes, [node.at for node in reversed(nodes)])
+        return text
+
+    def _pause_one(self) -> str:
+        return self._each("pause", self._some(1), self._at.pause)
+
+    def _cut_one(self) -> str:
+        return self._each("cut off", self._some(1), self._at.cut)
+
+    def _all_down(self) -> str:
+        """As at a reboot of the host: addresses go by the order of the start."""
+        nodes = self._some(len(self._at.nodes))
+        nodes += [node for node in self._at.nodes.values() if node.state == "up" and node not in nodes]
+        how = self._chance.choice([self._at.stop, self._at.kill])
+        text = self._each(f"all down ({'left' if how == self._at.stop else 'killed'}):", nodes, how)
+        if self._chance.random() < 0.7:
+            self._move(nodes)
+        return text
+
+    def _move(self, nodes: list[Node]) -> None:
+        """Give them addresses that are free, theirs among them."""
+        taken = {node.at for node in self._at.nodes.values() if node not in nodes}
+        own = [node.at for node in nodes]
+        free = [at for at in PLACES if at not in taken and at not in own]
+        self._at.readdress(nodes, self._chance.sample([*own, *free[: len(own)]], len(nodes)))
+
+    def _heal_all(self, after: str) -> None:
+        """All come back, in any order; then a leader must be there soon."""
+        nodes = [node for node in self._at.nodes.values() if node.state != "up"]
+        self._chance.shuffle(nodes)
+        for node in nodes:
+            self._at.heal(node)
+        if nodes:
+            names = ", ".join(node.name for node in nodes)
+            self._say(f"back: {names}")
+            self._leader_returns(f"{after}; back: {names}", time.monotonic())
+
+    # --- leaders ----------------------------------------------------------------------------------------------------
+
+    def _ask_any(self, path: str, *, only: str = "") -> Any:
+        """The first answer of an agent that is up, None without one. `only` names the one to ask."""
+        for node in self._at.nodes.values():
+            if node.state != "up" or only not in ("", node.name):
+                continue
+            try:
+                status, answer = ask(self._at.host(node), "GET", path, timeout_s=2)
+            except OSError:
+                continue
+            if status == 200 and answer:
+                return answer
+        return None
+
+    def _leader(self) -> str:
+        """Its name, "" without one."""
+        address = str(self._ask_any("/v1/status/leader") or "").rpartition(":")[0]
+        return next((node.name for node in self._at.servers if self._at.address(node) == address), "")
+
+    def _look_at_voters(self, last_leader: str = "") -> None:
+        """Ask the leader, or else the last one, which may have promoted a server since the last look."""
+        found = self._ask_any("/v1/operator/raft/configuration")
+        if not found and last_leader:
+            found = self._ask_any("/v1/operator/raft/configuration?stale", only=last_leader)
+        if found:
+            self._voters = {server["ID"]: server["Node"] for server in found["Servers"] if server["Voter"]}
+
+    def _can_elect(self, last_leader: str) -> bool:
+        """Whether most of the last known voters are there. Who left is no voter any more, if the others had time."""
+        self._look_at_voters(last_leader)
+        return 2 * self._voters_up() > len(self._voters)
+
+    def _voters_up(self) -> int:
+        up = {node.name for node in self._at.servers if node.state == "up"}
+        return sum(name in up and id_ not in self._replaced for id_, name in self._voters.items())
+
+    def _leader_returns(self, after: str, since: float, *, counts: bool = True) -> None:
+        """Wait for the first write that was sent after `since` and acknowledged."""
+        while self._load.last_ack[0] < since and time.monotonic() < since + PATIENCE_S:
+            time.sleep(0.02)
+        sent, acknowledged = self._load.last_ack
+        took = acknowledged - since if sent >= since else PATIENCE_S
+        if counts or took > LEADER_S:
+            self._returns.append((took, after))
+        if took > MEDIAN_S:
+            self._say(f"    writes go on after {took:.1f} s" if took < PATIENCE_S else "    NO LEADER")
+
+    # --- the end ----------------------------------------------------------------------------------------------------
+
+    def _verdicts(self) -> list[tuple[str, str]]:
+        times = [took for took, _ in self._returns]
+        late = [f"{took:.1f} s after {what}" for took, what in self._returns if took > LEADER_S]
+        median = statistics.median(times)
+        return [
+            (f"{len(self._load.writes)} acknowledged writes are there", self._lost()),
+            ("one leader at a time takes writes", _some(self._load.doubles)),
+            (f"a leader is back within {LEADER_S:.0f} s, {len(times)} times; at most {max(times):.1f} s", _some(late)),
+            (f"median {median:.2f} s", "" if median <= MEDIAN_S else f"more than {MEDIAN_S:.0f} s"),
+            ("the catalog is equal to the running containers", self._catalog()),
+        ]
+
+    def _lost(self) -> str:
+        deadline = time.monotonic() + PATIENCE_S
+        while not (found := self._ask_any("/v1/kv/chaos/?keys")) and time.monotonic() < deadline:
+            time.sleep(0.5)
+        return _some(sorted(self._load.writes.keys() - set(found or ())))
+
+    def _catalog(self) -> str:
+        """The difference that is left when there was time enough, "" without one."""
+        deadline = time.monotonic() + SETTLE_S
+        while (wrong := self._difference()) and time.monotonic() < deadline:
+            time.sleep(1)
+        return wrong
+
+    def _difference(self) -> str:
+        nodes = self._ask_any("/v1/catalog/nodes") or []
+        seen = {node["Node"]: node["Address"] for node in nodes}
+        running = {name: self._at.address(self._at.nodes[name]) for name in self._at.running()}
+        if seen != running:
+            return f"nodes are {seen}, containers {running}"
+        instances = self._ask_any("/v1/catalog/service/web") or []
+        for name, known in self._load.services.items():
+            there = {instance["ServiceID"] for instance in instances if instance["Node"] == name}
+            must = {service for service, state in known.items() if state}
+            may = {service for service, state in known.items() if state is not False}
+            if not must <= there <= may:
+                return f"services of {name} are {sorted(there)}, registered {sorted(must)}"
+        return ""
+
+    def keep_logs(self, folder: Path) -> None:
+        """The containers' logs, for who looks into a failure."""
+        folder.mkdir(parents=True, exist_ok=True)
+        for node in self._at.nodes.values():
+            (folder / f"{node.name}.log").write_text(self._at.log(node))
+
+
+def _some(texts: list[str]) -> str:
+    """The first few, and how many there are."""
+    more = f" and {len(texts) - SHOWN_MAX} more" if len(texts) > SHOWN_MAX else ""
+    return "; ".join(texts[:SHOWN_MAX]) + more

@@ -1,0 +1,26 @@
+"""Three servers and two clients in containers are stopped, killed, removed, moved, paused and cut off under load.
+
+No acknowledged write is lost; no two leaders take writes; a leader is back within 10 s each time, and within 3 s in
+half of them; the catalog is equal to the running containers.
+"""
+
+import pytest
+
+from conformance.containers.chaos import Chaos
+from conformance.containers.engine import Containers
+from tests.support.tiers import fresh, in_full
+
+pytestmark = pytest.mark.docker
+
+
+@pytest.mark.parametrize(("minutes", "seed"), [pytest.param(1, 1, id="short"), in_full(20, fresh(1)[0])])
+def test_the_cluster_comes_through(image, minutes, seed, tmp_path):
+    at = Containers(image, "pyconsul-chaos", "172.28.5", "127.28.5", servers=3, clients=2)
+    chaos = Chaos(at, seed, print)
+    try:
+        verdicts = chaos.run(minutes)
+        chaos.keep_logs(tmp_path)
+    finally:
+        at.remove()
+    assert verdicts
+    assert {what: seen for what, seen in verdicts if seen} == {}, f"the logs are in {tmp_path}"

@@ -1,0 +1,106 @@
+"""What README and manual say about a cluster of containers holds word for word, and compose.yml works.
+
+The indented blocks of a section are given to one shell as a reader pastes them. Containers, networks and volumes of
+their names must not be there before, and are not there afterwards.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from functools import partial
+
+import pytest
+
+from tests.support.processes import ROOT
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
+
+SECTIONS = {"readme": ("README.md", "In containers"), "manual": ("docs/containers.md", "A cluster")}
+BLOCK_TIMEOUT_S = 180
+PATIENCE_S = 60
+
+
+def commands_of(file: str, section: str) -> str:
+    """The commands of a section, as a shell gets them when a reader pastes them."""
+    text = (ROOT / file).read_text(encoding="utf-8").partition(f"## {section}\n")[2].partition("\n## ")[0]
+    lines = [line.removeprefix("    ") for line in text.splitlines() if line.startswith("    ")]
+    if not any("docker run " in line for line in lines):
+        pytest.fail(f"{file} has no `docker run` below {section!r}")
+    return "\n".join(lines) + "\n"
+
+
+def run(command: list[str], text: str | None = None) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        command, input=text, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", cwd=ROOT,
+        timeout=BLOCK_TIMEOUT_S, check=False,
+    )  # fmt: skip
+
+
+def catalog(container: str) -> list[str]:
+    """The names of the nodes, as a container tells them."""
+    listed = run(["docker", "exec", container, "pyconsul", "catalog", "nodes"]).stdout
+    return sorted(line.split()[0] for line in listed.splitlines()[1:])
+
+
+def section_holds(file: str, section: str) -> str:
+    """What is wrong with a section's commands, "" if nothing."""
+    script = commands_of(file, section)
+    loops = re.findall(r"^for name in (.*); do$", script, flags=re.MULTILINE)
+    names = re.findall(r"docker run .*--name (\w+)", script) + " ".join(loops).split()
+    networks = re.findall(r"^docker network create (\S+)", script, flags=re.MULTILINE)
+    for kind, taken in (("container", names), ("network", networks), ("volume", names)):
+        if found := [name for name in taken if run(["docker", kind, "inspect", name]).returncode == 0]:
+            pytest.fail(f"a {kind} of this name is there already: {', '.join(found)}")
+    try:
+        done = run(["sh", "-e"], script)
+        if done.returncode:
+            return f"exit code {done.returncode}: {done.stdout.strip()[-600:]}"
+        until(lambda: catalog(names[-1]) == sorted(names), PATIENCE_S)  # the commands may have waited for another node
+        nodes = catalog(names[-1])
+        asked = re.search(r'^\[\{"ID".*\]$', done.stdout, flags=re.MULTILINE)
+        if "/v1/catalog/nodes" in script:
+            nodes = sorted(node["Node"] for node in json.loads(asked[0])) if asked else []
+        if nodes != sorted(names):
+            return f"the catalog has {nodes}, not {sorted(names)}"
+        answer = re.search(r"^\S+\.node\.consul\.\s+\d+\s+IN\s+A\s+[\d.]+$", done.stdout, flags=re.MULTILINE)
+        return "" if answer or "dig " not in script else "the DNS has no answer"
+    finally:
+        run(["docker", "rm", "-f", "-v", *names])
+        run(["docker", "network", "rm", *networks])
+        run(["docker", "volume", "rm", "-f", *names])
+
+
+def compose_holds() -> str:
+    """What is wrong with compose.yml, "" if nothing."""
+    compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
+    try:
+        for command in (
+            [*compose, "up", "-d"],
+            ["docker", "exec", "client1", "pyconsul", "troubleshoot", "-wait", "60s"],
+        ):
+            done = run(command)
+            if done.returncode:
+                return f"{' '.join(command)}: {done.stdout.strip()[-600:]}"
+        members = partial(run, ["docker", "exec", "client1", "pyconsul", "members"])
+        is_whole = until(lambda: members().stdout.count(" alive ") == 4, PATIENCE_S)
+        return "" if is_whole else f"members are\n{members().stdout}"
+    finally:
+        run([*compose, "down", "-v"])
+
+
+ROUNDS = [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(2, 11))]
+
+
+@pytest.mark.parametrize("round_", ROUNDS)
+@pytest.mark.parametrize("name", SECTIONS)
+def test_the_commands_of_a_section_make_a_cluster(name, round_):
+    assert section_holds(*SECTIONS[name]) == ""
+
+
+@pytest.mark.parametrize("round_", ROUNDS)
+def test_the_compose_file_makes_a_cluster(round_):
+    assert compose_holds() == ""

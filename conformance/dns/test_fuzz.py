@@ -1,0 +1,33 @@
+"""Malformed and mutated DNS messages get the recorded reaction, a lawful reply, or silence."""
+
+import pytest
+
+from conformance.dns import fuzz
+from pyconsul_agent.interfaces.dns import server
+from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.prepared import BYTES_MAX
+from tests.support.memory_net import run
+from tests.support.tiers import fresh, in_full
+
+CONFIGS = {
+    "alone": DNSConfig(alt_domain="alt.consul."),
+    "recursors": DNSConfig(recursors=(fuzz.RECURSOR,), recursor_timeout_s=0.5),
+}
+
+
+@pytest.mark.parametrize("name", fuzz.RECORDED)
+def test_a_recorded_message_gets_the_recorded_reaction(name):
+    assert run(fuzz.replay(name)) == []
+
+
+@pytest.mark.parametrize("config", CONFIGS)
+@pytest.mark.parametrize(
+    ("seed", "count"), [pytest.param(7, 40_000, marks=pytest.mark.heavy), in_full(fresh(1)[0], 500_000)]
+)
+def test_mutations_break_no_rule_and_hold_no_memory(seed, count, config, monkeypatch):
+    monkeypatch.setattr(server, "QUERY_DEADLINE_S", 5.0)
+    run_ = fuzz.Run(seed, fuzz.filled(), CONFIGS[config], fuzz.recorded_queries())
+    grown = run(fuzz.mutate(run_, count))
+    assert run_.problems == []
+    assert run_.server._prepared.kept_bytes <= BYTES_MAX
+    assert grown <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.kept_bytes

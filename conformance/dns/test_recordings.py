@@ -1,0 +1,34 @@
+"""Agents answer DNS as the recorded Consuls did, with shortcuts and without."""
+
+import json
+import shlex
+
+import pytest
+
+from conformance.dns.replay import CASES, LATER_CASES, LATER_VERSION, Case
+from conformance.dns.replies import intended
+from pyconsul_agent.env import shortcuts
+from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
+from tests.support.processes import OURS
+
+FOLDERS = {CONSUL_VERSION: CASES, LATER_VERSION: LATER_CASES}
+LATER_IN_CI = ("addr-names", "domain-alt", "zone-apex")
+RECORDINGS = [
+    pytest.param(
+        version,
+        path.stem,
+        marks=pytest.mark.process if version == CONSUL_VERSION or path.stem in LATER_IN_CI else pytest.mark.long,
+    )
+    for version, folder in FOLDERS.items()
+    for path in sorted(folder.glob("*.json"))
+]
+
+
+@pytest.mark.parametrize("switch", ["1", "0"], ids=["shortcuts", "general"])
+@pytest.mark.parametrize(("version", "name"), RECORDINGS)
+def test_processes_answer_as_recorded(version, name, switch, monkeypatch):
+    monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)
+    monkeypatch.setenv(shortcuts.VARIABLE, switch)
+    recorded = json.loads((FOLDERS[version] / f"{name}.json").read_text())
+    case = Case(intended(name if version == CONSUL_VERSION else f"{version}/{name}", recorded), shlex.join(OURS))
+    assert case.run() == []

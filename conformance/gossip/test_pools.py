@@ -1,0 +1,35 @@
+"""Pools of three agents of ours and three real ones: LAN and WAN, plain and encrypted, Consul and serf."""
+
+import pytest
+
+from conformance.gossip.joining import joining
+from conformance.gossip.lan import KEY, lan
+from conformance.gossip.serf import serf
+from conformance.gossip.upgrade import upgrade, verify_matrix
+from conformance.gossip.wan import wan
+from tests.support.programs import program
+
+pytestmark = pytest.mark.process
+
+
+@pytest.mark.parametrize("key", ["", KEY], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("pool", [wan, lan])
+def test_both_makes_share_a_pool(pool, key, real, net):
+    pool(real, net, key)
+
+
+@pytest.mark.parametrize("key", [None, bytes(range(32))], ids=["plain", "encrypted"])
+async def test_our_pools_and_serf_agents_share_a_pool(key, net):
+    await serf(program("serf"), net, key)
+
+
+def test_both_makes_join_and_give_up_alike(real, net):
+    joining(real, net)
+
+
+def test_encryption_is_brought_into_a_running_cluster(real, net):
+    upgrade(real, net)
+
+
+def test_each_pair_of_verify_settings_acts_alike(real, net):
+    verify_matrix(real, net)

@@ -1,0 +1,41 @@
+"""Agents answer HTTP as the recorded Consuls did, with shortcuts and without."""
+
+import pytest
+
+from conformance.http.replay import FOLDERS, differences, names
+from conformance.http.stages import Processes, Simulation
+from pyconsul_agent.env import shortcuts
+from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
+
+RECORDINGS = [(version, name) for version in FOLDERS for name in names(version)]
+RUN_PROGRAMS = ("agent/script-checks",)
+TIMED = (
+    "acl/client-agent", "acl/down-policy", "acl/replication", "acl/token-expiry", "acl/legacy",
+    "agent/service-blocking", "connect/leaf-blocking", "kv/blocking-key", "kv/blocking-prefix", "kv/locks",
+    "session/ttl",
+)  # fmt: skip
+"""They wait in real time, or their answers change when a step comes a second late."""
+BOTH_PATHS = pytest.mark.parametrize("switch", ["1", "0"], ids=["shortcuts", "general"])
+
+
+def with_processes(version, name, switch):
+    """CI has each scenario of the default version that a busy machine cannot spoil, and all that need a machine."""
+    is_in_ci = name in RUN_PROGRAMS or (version == CONSUL_VERSION and switch == "1" and name not in TIMED)
+    path = "shortcuts" if switch == "1" else "general"
+    mark = pytest.mark.process if is_in_ci else pytest.mark.long
+    return pytest.param(version, name, switch, marks=mark, id=f"{version}-{name}-{path}")
+
+
+@BOTH_PATHS
+@pytest.mark.parametrize(("version", "name"), [each for each in RECORDINGS if each[1] not in RUN_PROGRAMS])
+def test_simulated_agents_answer_as_recorded(version, name, switch):
+    assert differences(version, name, Simulation(version, {shortcuts.VARIABLE: switch})) == []
+
+
+@pytest.mark.parametrize(
+    ("version", "name", "switch"), [with_processes(*each, switch) for each in RECORDINGS for switch in "10"]
+)
+def test_processes_answer_as_recorded(version, name, switch, monkeypatch):
+    monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)
+    monkeypatch.setenv(shortcuts.VARIABLE, switch)
+    assert differences(version, name, Processes()) == []

@@ -1,0 +1,154 @@
+"""The steps that clusters of both makes share: joining, crashing, leaving, voting."""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import Any
+
+from tests.support.agents import Agent, Program, leader_known, member_status, serf_health
+from tests.support.processes import SERVER_PORT
+from tests.support.waiting import PATIENCE_S, Calm, becomes, until, wait_for
+
+CALM_S = 10.0
+SUSPICION = "uspect.*failed|failed.*uspect"
+SYNC_S = 5.0
+"""A real agent registers itself again within 3 s of a new leader; a leave before that is undone by it."""
+PATIENT = '-hcl=autopilot { last_contact_threshold = "5s" }'
+"""By default each stall of 200 ms makes a new server wait anew for its vote."""
+
+
+def servers(start: Any, program: Program, addresses: list[str], prefix: str, *more: str) -> list[Agent]:
+    """Servers of one make that wait for each other."""
+    more = ("-retry-interval=1s", *more)
+    agents = []
+    for number, address in enumerate(addresses, 1):
+        joins = [f"-retry-join={other}" for other in addresses[:1] if other != address]
+        expect = f"-bootstrap-expect={len(addresses)}"
+        agents.append(start(program, f"{prefix}{number}", address, "-server", expect, *joins, *more))
+    return agents
+
+
+def settle(agents: list[Agent]) -> None:
+    """Wait until all know a leader."""
+    names = ", ".join(agent.name for agent in agents)
+    wait_for(lambda: all(leader_known(agent) for agent in agents), f"{names} have a leader")
+
+
+def client_joins(client: Agent, cluster_servers: list[Agent]) -> None:
+    """A client is a member everywhere and healthy in the catalog."""
+    for server in cluster_servers:
+        wait_for(lambda s=server: member_status(s, client.name) == "alive", f"{server.name} sees {client.name} alive")
+        wait_for(
+            lambda s=server: serf_health(s, client.name) == "passing",
+            f"{server.name} has a passing serfHealth of {client.name}",
+        )
+    wait_for(lambda: leader_known(client), f"{client.name} knows the leader")
+    becomes(
+        lambda: {row["Node"]: row["Address"] for row in client.peek("/v1/catalog/nodes") or ()},
+        {a.name: a.address for a in [*cluster_servers, client]},
+        f"{client.name} lists the nodes",
+    )
+
+
+def stays_calm(agents: list[Agent]) -> None:
+    """Nobody suspects anybody for a while, which begins anew if a process stalls; nobody is ever taken for failed."""
+
+    def said(pattern: str) -> list[str]:
+        return [f"{a.name}: {line}" for a in agents for line in a.log_lines() if re.search(pattern, line)]
+
+    print(f"...  holding for {CALM_S:.0f} s", flush=True)
+    calm = Calm(lambda: len(said(SUSPICION)), CALM_S)
+    wait_for(calm.has_lasted, "nobody suspects anybody", detail=lambda: said(SUSPICION))
+    assert said("EventMemberFailed") == [], "nobody was taken for failed"
+
+
+def client_leaves(client: Agent, watchers: list[Agent]) -> None:
+    """A leave shows as left and takes the node out of the catalog."""
+    assert client.interrupt() == 0, f"{client.name} leaves with exit code 0"
+    for server in watchers:
+        wait_for(lambda s=server: member_status(s, client.name) == "left", f"{server.name} sees it left")
+        wait_for(
+            lambda s=server: (
+                client.name not in {row["Node"] for row in s.peek("/v1/catalog/nodes") or [{"Node": client.name}]}
+            ),
+            f"{server.name} has it out of the catalog",
+        )
+
+
+def crashes(start: Any, real: Program, client: Agent, ours: list[Agent]) -> None:
+    """The client crashes and comes back, the leader crashes, the client leaves."""
+    again = comes_back(start, real, client, ours[0])
+    living = leader_change(again, ours)
+    time.sleep(SYNC_S)
+    client_leaves(again, living)
+
+
+def comes_back(start: Any, real: Program, client: Agent, server: Agent) -> Agent:
+    """The client crashes, is seen failed, and comes back as a new process."""
+    client.kill()
+    wait_for(lambda: member_status(server, client.name) == "failed", "its crash is seen as failed")
+    wait_for(lambda: serf_health(server, client.name) == "critical", "its serfHealth is critical")
+    again: Agent = start(real, client.name, client.address, f"-retry-join={server.address}")
+    wait_for(lambda: member_status(server, client.name) == "alive", "it comes back")
+    wait_for(lambda: serf_health(server, client.name) == "passing", "its serfHealth passes again")
+    return again
+
+
+def leader_of(agents: list[Agent]) -> Agent:
+    """Which of them leads, as the first one says."""
+    by_address = {f"{agent.address}:{SERVER_PORT}": agent for agent in agents}
+    leader: Agent = wait_for(lambda: by_address[leader_known(agents[0])], timeout_s=PATIENCE_S, what="a leader")
+    return leader
+
+
+def leader_change(client: Agent, cluster_servers: list[Agent]) -> list[Agent]:
+    """The leader crashes and the client goes on with another; the servers that live."""
+    old = leader_of(cluster_servers)
+    old.kill()
+    started = time.monotonic()
+    wrote = until(lambda: client.send("/v1/kv/after", b"crash") is True, PATIENCE_S)
+    assert wrote, f"{client.name} writes after the leader's crash"
+    print(f"...  {time.monotonic() - started:.1f} s after it", flush=True)
+    return [agent for agent in cluster_servers if agent is not old]
+
+
+def raft_ids(agent: Agent) -> dict[str, Any]:
+    """Name -> row of the raft configuration."""
+    document = agent.peek("/v1/operator/raft/configuration") or {"Servers": []}
+    return {row["Node"]: row for row in document["Servers"]}
+
+
+def is_voter(agent: Agent, name: str) -> bool:
+    """Whether `agent` sees `name` as a voter."""
+    return bool(raft_ids(agent).get(name, {}).get("Voter"))
+
+
+def joins_raft(newcomer: Agent, others: list[Agent]) -> None:
+    """A server of the other make becomes a voter and has the data."""
+    asked = others[0]
+    wait_for(lambda: newcomer.name in raft_ids(asked), f"{newcomer.name} is a raft peer")
+    wait_for(lambda: is_voter(asked, newcomer.name), f"{newcomer.name} is promoted")
+    wait_for(lambda: newcomer.peek("/v1/kv/before?stale"), f"{newcomer.name} has the data")
+    wait_for(lambda: leader_known(newcomer), f"{newcomer.name} knows the leader")
+    assert newcomer.send("/v1/kv/through", b"forwarded") is True, f"{newcomer.name} passes a write on"
+    wait_for(lambda: all(a.peek("/v1/kv/through?stale") for a in [newcomer, *others]), "all have it")
+
+
+def survives(left: list[Agent]) -> None:
+    """Two of three go on: a new leader, writes through both."""
+    for agent in left:
+        wrote = until(lambda a=agent: leader_known(a) and a.send(f"/v1/kv/{a.name}", b"after") is True, PATIENCE_S)
+        assert wrote, f"{agent.name} writes after the leader's crash"
+    print(f"...  the leader is {leader_known(left[0])}", flush=True)
+    wait_for(lambda: all(a.peek(f"/v1/kv/{b.name}?stale") for a in left for b in left), "both have both")
+
+
+def of(path: str, datacenter: str) -> str:
+    """The path with `?dc=`."""
+    return f"{path}{'&' if '?' in path else '?'}dc={datacenter}"
+
+
+def alive(agent: Agent) -> set[str]:
+    """Names of the live members of the WAN pool."""
+    return {row["Name"] for row in agent.peek("/v1/agent/members?wan=1") or () if row["Status"] == 1}

@@ -1,0 +1,301 @@
+"""Clusters of both makes, in every part that either can play. The real Consul is $CONSUL, or else Debian 11's."""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from conformance import service_life
+from conformance.http.replay import LATER_VERSION
+from conformance.mixed import client as mixed_client
+from conformance.mixed.steps import (
+    PATIENT,
+    SYNC_S,
+    alive,
+    client_joins,
+    client_leaves,
+    is_voter,
+    joins_raft,
+    leader_of,
+    of,
+    raft_ids,
+    servers,
+    settle,
+    stays_calm,
+    survives,
+)
+from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
+from tests.support.agents import Agent, Program, Start, cluster, leader_known, serf_health
+from tests.support.processes import OURS
+from tests.support.tiers import in_ci, in_full
+from tests.support.waiting import PATIENCE_S, until, wait_for
+
+QUICK = (
+    "-hcl=performance { raft_multiplier = 1 } "
+    'autopilot { server_stabilization_time = "2s" last_contact_threshold = "5s" }'
+)
+"""Elections and promotions without the long waits of the defaults; both makes take it."""
+WRITE_PAUSE_S = 0.02
+TURNS_MAX = 20
+NEWER_FIELDS = ("Interval", "Timeout", "ExposedPort")
+KEY = base64.b64encode(bytes(range(32))).decode()
+
+
+@pytest.fixture(autouse=True)
+def presented_version(real: Program, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beside a later Consul our agents present 1.16.4."""
+    version = subprocess.run([*real, "version"], capture_output=True, text=True, check=True).stdout
+    monkeypatch.setenv(PRESENT_VERSION_VARIABLE, LATER_VERSION if int(version.split(".")[1]) > 10 else CONSUL_VERSION)
+
+
+@pytest.mark.parametrize("minutes", [in_ci(0), in_full(10)])
+def test_a_real_client_gets_the_answers_of_real_servers(real: Program, net: str, minutes: float) -> None:
+    mixed_client.busy(real, minutes, net)
+
+
+@pytest.mark.process
+def test_a_real_client_joins_under_gossip_encryption(start: Start, real: Program, net: str) -> None:
+    """One of our servers, a real client."""
+    ours = servers(start, OURS, [f"{net}.2"], "ours", f"-encrypt={KEY}")
+    settle(ours)
+    client = start(real, "real", f"{net}.5", f"-retry-join={net}.2", f"-encrypt={KEY}")
+    client_joins(client, ours)
+    time.sleep(SYNC_S)
+    client_leaves(client, ours)
+
+
+@pytest.mark.process
+def test_our_client_works_on_real_servers(start: Start, real: Program, net: str) -> None:
+    """Two real servers, our client."""
+    theirs = servers(start, real, [f"{net}.10", f"{net}.11"], "real")
+    settle(theirs)
+    client = start(OURS, "ours", f"{net}.12", f"-retry-join={net}.10")
+    client_joins(client, theirs)
+    service_life.all_of(client, theirs[1])
+    stays_calm(theirs)
+    client_leaves(client, theirs)
+
+
+@pytest.mark.process
+def test_our_server_outlives_a_real_leader(start: Start, real: Program, net: str) -> None:
+    """Two real servers, one of ours joins them as raft peer; then a real leader crashes."""
+    theirs = servers(start, real, [f"{net}.20", f"{net}.21"], "real", PATIENT)
+    settle(theirs)
+    theirs[0].send("/v1/kv/before", b"ours came")
+    mine = start(OURS, "ours", f"{net}.22", "-server", f"-retry-join={net}.20")
+    joins_raft(mine, theirs)
+    leader = leader_of(theirs)
+    other = next(a for a in theirs if a is not leader)
+    leader.kill()
+    survives([other, mine])
+
+
+@pytest.mark.process
+def test_a_real_server_outlives_our_leader(start: Start, real: Program, net: str) -> None:
+    """Two of our servers, a real one joins them as raft peer; then our leader crashes."""
+    ours = servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", PATIENT)
+    settle(ours)
+    ours[0].send("/v1/kv/before", b"theirs came")
+    theirs = start(real, "real", f"{net}.22", "-server", f"-retry-join={net}.20")
+    joins_raft(theirs, ours)
+    leader = leader_of(ours)
+    other = next(a for a in ours if a is not leader)
+    leader.kill()
+    survives([other, theirs])
+
+
+# --- each as leader -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("ours_count", [1, 2])
+def test_each_server_leads_in_turn(start: Start, real: Program, net: str, ours_count: int) -> None:
+    """A quorum of both makes, in which each leads in turn; what each has afterwards is equal."""
+    programs = [OURS] * ours_count + [real] * (3 - ours_count)
+    places = [(program, f"{'ours' if program == OURS else 'real'}{n}", f"{net}.{19 + n}") for n, program in
+              enumerate(programs, 1)]  # fmt: skip
+
+    def begin(start: Any, place: tuple[Program, str, str]) -> Agent:
+        joins = [f"-retry-join={address}" for _, _, address in places if address != place[2]]
+        more = ("-server", "-bootstrap-expect=3", "-retry-interval=1s", QUICK, *joins)
+        agent: Agent = start(*place, *more)
+        return agent
+
+    agents = {place[1]: begin(start, place) for place in places}
+    settle(list(agents.values()))
+    keys = 0
+    for target in places:
+        lead(start, begin, places, agents, target[1])
+        for agent in agents.values():
+            keys += 1
+            wait_for(partial(put, agent, f"k{keys}"), f"{agent.name} writes under {target[1]}")
+        wait_for(lambda: same_state(list(agents.values())), "all have the same")
+        wait_for(
+            lambda leader=agents[target[1]]: all(serf_health(leader, name) == "passing" for name in agents),
+            f"{target[1]} has every serfHealth passing",
+        )
+
+
+def lead(start: Any, begin: Any, places: Any, agents: dict[str, Agent], target: str) -> None:
+    """Make `target` the leader: both others start anew, and it stands for election first."""
+    for _ in range(TURNS_MAX):
+        if until(lambda: led_by(agents, target), 3):
+            return
+        for place in places:
+            if place[1] != target:
+                agents[place[1]].kill()
+        time.sleep(1.5)
+        for place in places:
+            if place[1] != target:
+                agents[place[1]] = begin(start, place)
+        until(lambda: all(leader_known(agent) for agent in agents.values()), PATIENCE_S)
+    wait_for(lambda: led_by(agents, target), f"{target} leads")
+
+
+def led_by(agents: dict[str, Agent], name: str) -> bool:
+    """Whether all say that `name` leads."""
+    said = {str(leader_known(agent)) for agent in agents.values()}
+    return said == {f"{agents[name].address}:8300"}
+
+
+def put(agent: Agent, key: str) -> bool:
+    """Whether a write was acknowledged."""
+    try:
+        return agent.send(f"/v1/kv/{key}", key.encode()) is True
+    except OSError:
+        return False
+
+
+def same_state(agents: list[Agent]) -> bool:
+    """Whether all hold the same keys and nodes, indexes included."""
+    paths = ("/v1/kv/?recurse&stale", "/v1/catalog/nodes?stale", "/v1/health/state/any?stale")
+    held = [[shared(agent.peek(path)) for path in paths] for agent in agents]
+    return all(each[0] and each == held[0] for each in held)
+
+
+def shared(value: Any) -> Any:
+    """An answer without what only versions from 1.9 on show of it."""
+    if isinstance(value, dict):
+        return {key: shared(each) for key, each in value.items() if key not in NEWER_FIELDS}
+    return [shared(each) for each in value] if isinstance(value, list) else value
+
+
+# --- rolling replacement ------------------------------------------------------------------------------------------
+
+
+class Writer:
+    """Writes key after key through whoever is there, and remembers what was acknowledged."""
+
+    def __init__(self, agents: Callable[[], list[Agent]]) -> None:
+        self._agents = agents
+        self._told = threading.Event()
+        self.acknowledged: list[str] = []
+        self.refused = 0
+        self.longest_s = 0.0
+        self._thread = threading.Thread(target=self._run)
+        self._thread.start()
+
+    def _run(self) -> None:
+        last = time.monotonic()
+        for number in itertools.count():
+            if self._told.wait(WRITE_PAUSE_S):
+                return
+            agents = self._agents()
+            if put(agents[number % len(agents)], f"load/{number}"):
+                self.acknowledged.append(f"load/{number}")
+                now = time.monotonic()
+                self.longest_s, last = max(self.longest_s, now - last), now
+            else:
+                self.refused += 1
+
+    def stop(self) -> None:
+        """End the load. Idempotent."""
+        self._told.set()
+        self._thread.join()
+
+
+@pytest.mark.process
+def test_a_rolling_replacement_loses_no_write(start: Start, real: Program, net: str) -> None:
+    """Three real servers become ours and real ones again, one by one, while somebody writes."""
+    live = servers(start, real, [f"{net}.{number}" for number in (30, 31, 32)], "real", QUICK)
+    settle(live)
+    writer = Writer(lambda: list(live))
+    try:
+        for number, program in enumerate((OURS, OURS, OURS, real, real, real), 33):
+            replaced(start, live, program, f"{net}.{number}", writer)
+    finally:
+        writer.stop()
+    have = set(until(lambda: live[0].peek("/v1/kv/load?keys&consistent"), PATIENCE_S) or ())
+    lost = [key for key in writer.acknowledged if key not in have]
+    assert lost[:5] == [], "no acknowledged write is lost"
+    assert len(writer.acknowledged) > 200, ("there was a load", len(writer.acknowledged))
+    wait_for(lambda: same_state(live), "all have the same")
+    told = f"{len(writer.acknowledged)} acknowledged, {writer.refused} refused"
+    print(f"...  {told}, longest pause {writer.longest_s:.1f} s", flush=True)
+
+
+def replaced(start: Any, live: list[Agent], program: Program, place: str, writer: Writer) -> None:
+    """A new server joins and votes; then the oldest one leaves."""
+    make = "ours" if program == OURS else "real"
+    number = place.rpartition(".")[2]
+    new = start(program, f"{make}{number}", place, "-server", f"-retry-join={live[-1].address}",
+                "-retry-interval=1s", QUICK)  # fmt: skip
+    wait_for(lambda: is_voter(live[-1], new.name), f"{new.name} votes")
+    wait_for(lambda: new.peek("/v1/kv/load?keys&stale"), f"{new.name} serves")
+    old = live.pop(0)
+    live.append(new)
+    old.send("/v1/agent/leave")
+    assert old.ended() == 0, f"{old.name} leaves"
+    wait_for(lambda: set(raft_ids(new)) == {agent.name for agent in live}, f"{old.name} is no peer")
+    before = len(writer.acknowledged)
+    wait_for(lambda: len(writer.acknowledged) > before + 5, "writes go on")
+    print(f"...  the leader is {leader_of(live).name}", flush=True)
+
+
+# --- federation ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.process
+def test_datacenters_of_both_makes_federate(real: Program, net: str) -> None:
+    """Our datacenter and a real one: calls, and members, both ways; each is the primary once."""
+    for primary in ("dc1", "dc2"):
+        with cluster() as start:
+            shared_flags = ("-server", "-bootstrap-expect=1", QUICK, f'-hcl=primary_datacenter = "{primary}"')
+            mine = start(OURS, "ours", f"{net}.40", "-datacenter=dc1", *shared_flags)
+            theirs = start(real, "real", f"{net}.41", "-datacenter=dc2", f"-retry-join-wan={net}.40",
+                           "-retry-interval-wan=1s", *shared_flags)  # fmt: skip
+            federated(mine, theirs)
+
+
+def federated(mine: Agent, theirs: Agent) -> None:
+    """What crosses between two servers, which are datacenters of their own."""
+    settle([mine, theirs])
+    for agent in (mine, theirs):
+        wait_for(lambda a=agent: alive(a) == {"ours.dc1", "real.dc2"}, f"{agent.name} sees both")
+    for near, far, name in ((mine, theirs, "dc2"), (theirs, mine, "dc1")):
+        wait_for(partial(put, near, of("across", name)), f"{near.name} writes to {name}")
+        for path in ("/v1/kv/across", "/v1/catalog/nodes", "/v1/health/state/any", "/v1/status/leader"):
+            wait_for(partial(reads_alike, near, far, path, name), f"{near.name} reads {path} of {name}")
+        both = near.peek("/v1/catalog/datacenters")
+        assert sorted(both or ()) == ["dc1", "dc2"], f"{near.name} lists datacenters"
+        wait_for(partial(knows_states, near), f"{near.name} has the federation states of both")
+
+
+def knows_states(agent: Agent) -> bool:
+    """Whether both leaders' federation states have come to this datacenter."""
+    rows = agent.peek("/v1/internal/federation-states") or ()
+    return sorted(row["Datacenter"] for row in rows) == ["dc1", "dc2"]
+
+
+def reads_alike(near: Agent, far: Agent, path: str, name: str) -> bool:
+    """Whether a question across has the answer that is given there."""
+    there = far.peek(path)
+    return bool(there) and shared(near.peek(of(path, name))) == shared(there)

@@ -1,0 +1,274 @@
+"""Snapshots between ours and a real Consul: archives both ways, damaged ones, and snapshots inside one quorum."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import os
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conformance.mixed.steps import PATIENT
+from tests.support.agents import Agent, Program, Start, cluster, leader_known, serf_health
+from tests.support.processes import OURS, SERVER_PORT
+from tests.support.waiting import PATIENCE_S, until, wait_for
+
+pytestmark = pytest.mark.process
+
+
+KEYS = 300
+"""More than the trailing logs of these servers, so that a newcomer needs a snapshot."""
+SERVER = ("-server", "-retry-interval=1s", "-hcl=raft_trailing_logs = 20")
+QUICK_ELECTION = "-hcl=performance { raft_multiplier = 1 }"
+"""Only for a real server that votes alone: in a quorum, a stall of a second would change the leader."""
+OUR_ADDRESS, REAL_ADDRESS = "127.0.77.2", "127.0.77.3"
+
+
+def save(agent: Agent, query: str = "") -> bytes:
+    """The archive that an agent gives."""
+    reply = agent.call("GET", f"/v1/snapshot{query}", timeout_s=PATIENCE_S)
+    status, body, headers = reply.status, reply.body, reply.headers
+    if status != 200 or headers.get("content-type") != "application/x-gzip" or not headers.get("x-consul-index"):
+        raise RuntimeError(f"save: {status} {body[:200]!r} {headers}")
+    return body
+
+
+def restore(agent: Agent, archive: bytes) -> tuple[int, str]:
+    """Status and body of a restore."""
+    status, body = agent.ask("PUT", "/v1/snapshot", archive, timeout_s=PATIENCE_S)
+    return status, body.decode(errors="replace")
+
+
+def leads(agent: Agent) -> None:
+    """Wait until a lone server leads and has registered itself, without which it makes no session."""
+    wait_for(lambda: serf_health(agent, agent.name) == "passing", f"{agent.name} leads")
+
+
+def fill(agent: Agent, mark: str) -> None:
+    """State of many kinds: keys, a service with checks, a session with a lock, a prepared query, a tombstone."""
+    agent.send("/v1/kv/mark", mark.encode())
+    agent.send(f"/v1/kv/dir/{mark}?flags=42", bytes(range(256)))
+    agent.send("/v1/kv/gone", b"x")
+    agent.request("DELETE", "/v1/kv/gone")
+    node = {"Node": "Outside", "Address": "10.9.8.7", "NodeMeta": {"external-node": "true"}}
+    service = {"ID": "web1", "Service": "web", "Tags": ["a", "b"], "Port": 80, "Meta": {"v": mark}}
+    check = {"Node": "Outside", "CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "web1"}
+    agent.send("/v1/catalog/register", {**node, "Service": service, "Check": check})
+    session = agent.send("/v1/session/create", {"Name": "s", "TTL": "60s", "LockDelay": "1s"})["ID"]
+    agent.send(f"/v1/kv/lock?acquire={session}", b"held")
+    agent.request("POST", "/v1/query", {"Name": f"q-{mark}", "Service": {"Service": "web"}})
+
+
+PATHS = (
+    "/v1/kv/?recurse", "/v1/session/list", "/v1/catalog/node/Outside", "/v1/health/service/web", "/v1/query",
+    "/v1/catalog/services", "/v1/operator/autopilot/configuration",
+)  # fmt: skip
+TAGS = "/v1/catalog/services"
+"""Consul lists the tags of a service in an order of its own each time."""
+
+
+UNKNOWN_TO_1_8 = ("Proxy", "Connect", "Interval", "Timeout", "ExposedPort")
+
+
+def state_of(agent: Agent) -> dict[str, Any]:
+    """What an agent's servers hold, with their indexes; the agent's own node is not part of it."""
+    found = {}
+    for path in PATHS:
+        answer = agent.request("GET", path)
+        body = without(answer.body, *UNKNOWN_TO_1_8)
+        if path == TAGS and isinstance(body, dict):
+            body = {name: sorted(tags) for name, tags in body.items()}
+        found[path] = (answer.status, body)
+    return found
+
+
+def differing(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
+    """The paths whose answers differ."""
+    return {path: (one[path], other[path]) for path in one if one[path] != other[path]}
+
+
+def without(value: Any, *names: str) -> Any:
+    """A JSON value without members of these names: 1.8 shows some of them otherwise than 1.10."""
+    if isinstance(value, dict):
+        return {key: without(item, *names) for key, item in value.items() if key not in names}
+    return [without(item, *names) for item in value] if isinstance(value, list) else value
+
+
+# --- archives ------------------------------------------------------------------------------------------------------
+
+
+def test_each_make_restores_the_archives_of_the_other(start: Start, real: Program) -> None:
+    """One cluster of each make; archives go both ways, over HTTP and by both command lines."""
+    ours = start(OURS, "ours", OUR_ADDRESS, "-bootstrap-expect=1", *SERVER)
+    theirs = start(real, "real", REAL_ADDRESS, "-bootstrap-expect=1", *SERVER, QUICK_ELECTION)
+    for agent in (ours, theirs):
+        leads(agent)
+        fill(agent, agent.name)
+    before = {agent.name: state_of(agent) for agent in (ours, theirs)}
+    our_archive, their_archive = save(ours), save(theirs)
+    for target, archive, source in ((theirs, our_archive, "ours"), (ours, their_archive, "real")):
+        assert restore(target, archive) == (200, ""), f"{target.name} restores the archive of {source}"
+        different = differing(state_of(target), before[source])
+        assert different == {}, f"{target.name} has the state of {source}"
+        assert target.send("/v1/kv/later", b"1") is True, f"{target.name} writes afterwards"
+        assert _renewed(target) == 200, f"{target.name} takes its session over"
+    assert restore(ours, our_archive) == (200, ""), "ours restores its own again"
+    assert state_of(ours) == before["ours"], "its state is as it was"
+    damaged(ours, theirs, our_archive, before["ours"])
+    for program, name in ((real, "real"), (OURS, "our")):
+        command_line(program, name, ours)
+    command_line(OURS, "our", theirs)
+
+
+def _renewed(agent: Agent) -> int:
+    sessions = agent.peek("/v1/session/list") or [{"ID": "none"}]
+    return agent.request("PUT", f"/v1/session/renew/{sessions[0]['ID']}").status
+
+
+def command_line(program: Program, name: str, agent: Agent) -> None:
+    """`consul snapshot` of one make against an agent of another."""
+    who = f"{name} command line on {agent.name}"
+    with tempfile.TemporaryDirectory(prefix="conformance-") as folder:
+        path = os.path.join(folder, "s.snap")
+        agent.send("/v1/kv/cli", b"saved")
+        code, text = agent.command(program, "snapshot", "save", path)
+        assert code == 0 and text.startswith("Saved and verified snapshot to index "), (f"{who}: save", text)
+        if program == OURS:  # 1.8.7 leaves the mode to the umask, 1.10 does not
+            assert os.stat(path).st_mode & 0o777 == 0o600, f"{who}: the file is private"
+        agent.send("/v1/kv/cli", b"changed")
+        code, text = agent.command(program, "snapshot", "inspect", path)
+        assert code == 0 and "Index" in text and "Version" in text, (f"{who}: inspect", text)
+        assert agent.command(program, "snapshot", "restore", path) == (0, "Restored snapshot\n"), f"{who}: restore"
+        value = until(lambda: agent.request("GET", "/v1/kv/cli?raw").body == "saved", PATIENCE_S)
+        assert value, f"{who}: the value is back"
+        code, text = agent.command(program, "snapshot", "save", "-stale", path)
+        assert code == 0, (f"{who}: save -stale", text)
+        Path(path).write_bytes(b"garbage")
+        bad = (
+            "Error restoring snapshot: Unexpected response code: 500 (failed to decompress snapshot: unexpected EOF)\n"
+        )
+        assert agent.command(program, "snapshot", "restore", path) == (1, bad), f"{who}: restore of garbage"
+
+
+def damaged(ours: Agent, theirs: Agent, archive: bytes, state: dict[str, Any]) -> None:
+    """Each kind of damage is refused, in the real one's words where they can be had, and changes nothing."""
+    for name, data, same in damages(archive):
+        our_answer, their_answer = restore(ours, data), restore(theirs, data)
+        wanted = their_answer
+        if not same:
+            wanted = our_answer if our_answer[0] == their_answer[0] == 500 and our_answer[1] else their_answer
+        assert our_answer == wanted, f"damaged archive: {name}"
+    assert state_of(ours) == state, "damaged archives change nothing"
+
+
+def damages(archive: bytes) -> list[tuple[str, bytes, bool]]:
+    """(what, the bytes, whether both must say the same)."""
+    with tarfile.open(fileobj=io.BytesIO(gzip.decompress(archive))) as tar:
+        members = {member.name: tar.extractfile(member).read() for member in tar}  # type: ignore[union-attr]
+    state = members["state.bin"]
+    flipped = state[:100] + bytes([state[100] ^ 1]) + state[101:]
+    sums = members["SHA256SUMS"]
+    return [
+        ("nothing", b"", True),
+        ("five bytes", b"\x1f\x8b\x08ab", True),
+        ("no gzip", b"this is no archive at all", True),
+        ("cut in the middle", archive[: len(archive) // 2], False),
+        ("cut in the last bytes", archive[:-3], True),
+        ("wrong checksum of gzip", archive[:-8] + b"abcd" + archive[-4:], True),
+        ("bytes behind it", archive + b"x" * 50, True),
+        ("a changed state", packed({**members, "state.bin": flipped}), True),
+        ("a changed meta.json", packed({**members, "meta.json": members["meta.json"] + b" "}), True),
+        ("an extra member", packed({**members, "evil": b"x"}), True),
+        ("a path out of it", packed({"../../evil": b"x", **members}), True),
+        ("no state", packed({name: data for name, data in members.items() if name != "state.bin"}), True),
+        ("no sums for the state", packed({**members, "SHA256SUMS": sums_without(sums, b"state.bin")}), True),
+        ("a sum of a stranger", packed({**members, "SHA256SUMS": sums + b"00" * 32 + b"  evil\n"}), True),
+        ("garbage inside gzip", gzip.compress(b"x" * 2048), False),
+        ("a bomb", packed({**members, "meta.json": b" " * 30_000_000}), False),
+    ]
+
+
+def sums_without(sums: bytes, name: bytes) -> bytes:
+    """SHA256SUMS without one line."""
+    return b"".join(line + b"\n" for line in sums.splitlines() if not line.endswith(name))
+
+
+def packed(members: dict[str, bytes]) -> bytes:
+    """An archive of these members."""
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as tar:
+        for name, data in members.items():
+            info = tarfile.TarInfo(name)
+            info.size = len(data)
+            tar.addfile(info, io.BytesIO(data))
+    # Not padded to 10 KiB as tar(1) does it: Go's reader takes that for bytes that do not belong there.
+    plain = out.getvalue()
+    return gzip.compress(plain.rstrip(b"\0") + bytes(-len(plain.rstrip(b"\0")) % 512) + bytes(1024))
+
+
+# --- one quorum ----------------------------------------------------------------------------------------------------
+
+
+def quorum(leader: tuple[Program, str, str], follower: tuple[Program, str, str], *, voters: int) -> None:
+    """A leader whose log is cut takes a follower of the other make in; then a user restores through it."""
+    with cluster() as start:
+        # A nonvoter must stay one: a promotion at any moment is a new configuration, see below.
+        promotion = f'-hcl=autopilot {{ server_stabilization_time = "{"1s" if voters == 2 else "1h"}" }}'
+        first = start(
+            *leader, "-bootstrap-expect=1", *SERVER, promotion, PATIENT, *([QUICK_ELECTION] if voters == 1 else [])
+        )
+        leads(first)
+        fill(first, first.name)
+        for number in range(KEYS):
+            first.send(f"/v1/kv/many/{number}", b"v%d" % number)
+        save(first)
+        second = start(*follower, "-bootstrap-expect=2", f"-retry-join={leader[2]}", *SERVER)
+        if voters == 2:  # autopilot takes its time
+            wait_for(lambda: _voters(first) == 2, f"{second.name} is a voter")
+        wait_for(lambda: _installed(second), f"{second.name} got a snapshot")
+        wait_for(lambda: _same(first, second), f"{second.name} has all keys")
+        # 1.8 refuses while a configuration is newer than the last command.
+        first.send("/v1/kv/settled", b"1")
+        wait_for(lambda: second.peek("/v1/kv/settled?stale"), "both have a command after it")
+        archive = save(second)
+        stale = save(second, "?stale")
+        assert len(archive) > 3000 and len(stale) > 3000, "archives of both sorts have the keys"
+        first.send("/v1/kv/after", b"1")
+        first.request("DELETE", "/v1/kv/many/1")
+        assert restore(second, archive) == (200, ""), f"{second.name} passes a restore on to the leader"
+        assert first.request("GET", "/v1/kv/after").status == 404, "the leader has the restored state"
+        wait_for(lambda: _same(first, second), "the follower has it too")
+        assert second.send("/v1/kv/again", b"1") is True, "writes go on"
+        wait_for(lambda: second.peek("/v1/kv/again?stale"), "on both")
+        if voters == 2:
+            assert _voters(first) == 2, "they still are a quorum"
+        assert leader_known(second) == f"{first.address}:{SERVER_PORT}", "the leader is who it was"
+
+
+def _voters(agent: Agent) -> int:
+    servers = (agent.peek("/v1/operator/raft/configuration") or {"Servers": []})["Servers"]
+    return sum(bool(server["Voter"]) for server in servers)
+
+
+def _installed(agent: Agent) -> bool:
+    words = ("snapshot installed", "Installed remote snapshot", "installed remote snapshot")
+    return any(word in line for line in agent.log_lines() for word in words)
+
+
+def _same(first: Agent, second: Agent) -> bool:
+    rows = [agent.peek("/v1/kv/?recurse&stale") for agent in (first, second)]
+    return bool(rows[0]) and rows[0] == rows[1]
+
+
+def test_a_real_follower_takes_our_snapshot(real: Program) -> None:
+    """Ours leads, a real one gets the snapshot."""
+    quorum((OURS, "ours", OUR_ADDRESS), (real, "real", REAL_ADDRESS), voters=2)
+
+
+def test_our_follower_takes_a_real_snapshot(real: Program) -> None:
+    """A real one leads, ours gets the snapshot as a nonvoter."""
+    quorum((real, "real", REAL_ADDRESS), (OURS, "ours", OUR_ADDRESS), voters=1)

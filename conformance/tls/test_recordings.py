@@ -1,0 +1,22 @@
+"""Agents treat HTTPS, the server port and mixed settings of TLS as the recorded 1.10.11 did."""
+
+import shlex
+
+import pytest
+
+from conformance.tls.replay import names, replay
+from tests.support.processes import OURS
+
+pytestmark = pytest.mark.process
+
+
+@pytest.mark.parametrize("name", names())
+def test_our_agents_act_as_recorded(name, net):
+    assert replay(name, f"{net}.1", shlex.join(OURS), shlex.join(OURS)) == []
+
+
+@pytest.mark.parametrize("leader", ["ours", "real"])
+@pytest.mark.parametrize("name", [name for name in names() if name.startswith("matrix/")])
+def test_so_do_clusters_of_both_makes(name, leader, net, real):
+    commands = map(shlex.join, (OURS, real) if leader == "ours" else (real, OURS))
+    assert replay(name, f"{net}.1", *commands) == []

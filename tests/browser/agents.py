@@ -1,0 +1,93 @@
+"""The agents of the browser tests: dc1 has three servers and a client that failed, dc2 one server with much data.
+
+One more server is a cluster of its own, with ACLs and default deny.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tests.browser import fill
+from tests.support.acl import DEFAULT_DENY, MANAGEMENT
+from tests.support.certificates import DAY, Authority
+from tests.support.processes import HTTP_PORT, AgentProcess, words_of
+from tests.support.waiting import wait_for
+
+START_S = 120.0
+HISTORY = 'history { kv_prefixes = ["config/", "trial/"] }'
+"""The keys whose earlier values are kept."""
+MOVED = """ui_config {
+    content_path = "/console/"
+    dashboard_url_templates { service = "https://graphs.example.com/d/{{Service.Name}}?dc={{Datacenter}}" }
+}"""
+"""Of server2's web interface."""
+SETTINGS = f"connect {{ enabled = true }} {HISTORY}"
+
+
+@dataclass(frozen=True, slots=True)
+class Addresses:
+    """Where the web interfaces are asked."""
+
+    agent: str
+    moved: str
+    large: str
+    large_pid: int
+    secured: str
+
+
+@contextmanager
+def running(program: Sequence[str], net: str, folder: Path, *flags: str, large: bool = True) -> Iterator[Addresses]:
+    """All of them, filled. `flags` are for the first server; without `large`, dc2 has one service only."""
+    with ExitStack() as ending:
+
+        def start(number: int, name: str, *more: str) -> AgentProcess:
+            address = f"{net}.{number}"
+            words = words_of(program, name, address, folder / name, "-ui", "-hcl", SETTINGS, *more)
+            agent = AgentProcess(words, address, folder / f"{name}.log").start()
+            ending.callback(agent.kill)
+            return agent
+
+        first = f"{net}.1"
+        join = ("-retry-join", first, "-retry-interval", "1s")
+        server = start(1, "server1", "-server", "-bootstrap-expect", "3", *flags)
+        moved = start(2, "server2", "-server", "-bootstrap-expect", "3", "-hcl", MOVED, *https(folder), *join)
+        start(3, "server3", "-server", "-bootstrap-expect", "3", *join)
+        client = start(4, "client1", *join)
+        wan = ("-retry-join-wan", first, "-retry-interval-wan", "1s")
+        other = start(5, "server4", "-server", "-bootstrap-expect", "1", "-datacenter", "dc2", *wan)
+        secured = start(6, "secured", "-server", "-bootstrap-expect", "1", DEFAULT_DENY)
+
+        wait(server, "/v1/catalog/nodes", lambda nodes: len(nodes) == 4)
+        client.kill()
+        fill.fill(url(server))
+        wait(other, "/v1/status/leader", bool)
+        fill.fill_other(url(other), large=large)
+        wait(server, "/v1/catalog/datacenters", lambda found: found == ["dc1", "dc2"])
+        wait(server, "/v1/health/node/client1", lambda checks: checks and checks[0]["Status"] == "critical")
+        wait(secured, f"/v1/acl/tokens?token={MANAGEMENT}", lambda tokens: len(tokens) == 2)
+        yield Addresses(url(server), url(moved), url(other), other.pid, url(secured))
+
+
+def https(folder: Path) -> tuple[str, ...]:
+    """Flags for HTTPS with a certificate that has ten days and a half left."""
+    certificate, key = folder / "cert.pem", folder / "key.pem"
+    for file, text in zip((certificate, key), Authority().sign("localhost", valid=(-DAY, 10.5 * DAY)), strict=True):
+        file.write_text(text)
+    return "-hcl", f'ports {{ https = 8501 }} tls {{ https {{ cert_file = "{certificate}" key_file = "{key}" }} }}'
+
+
+def url(agent: AgentProcess) -> str:
+    """Of its HTTP interface."""
+    return f"http://{agent.address}:{HTTP_PORT}"
+
+
+def wait(agent: AgentProcess, path: str, wanted: Any) -> None:
+    """Wait until the answer is as `wanted` says. Raises AssertionError with the end of the agent's log."""
+    try:
+        wait_for(lambda: wanted(agent.call("GET", path).json()), timeout_s=START_S, every_s=0.1, what=path)
+    except AssertionError as error:
+        raise AssertionError(f"{error}\n{agent.log()[-2000:]}") from None

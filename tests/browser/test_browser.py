@@ -1,0 +1,98 @@
+"""The web interface in a real browser, against three servers, a failed member and a second datacenter.
+
+Each `*.test.mjs` is a test, which node runs. It needs Chromium ($CHROMIUM names another), and node 20 with npm.
+
+    GREP=WORDS     only node's tests with these words in their names
+    DELAYS=SEED    hold back a third of the browser's requests: shows what depends on the order of answers
+    TIMES=1        in the long form, judge how long things take: for a quiet machine
+    PICTURES=DIR   `pictures` stores those of docs/ui.md there, after five minutes of changes
+
+`python -m tests.browser.test_browser` starts and fills the agents, with the interface from the sources, until Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.browser.agents import running
+from tests.support.acl import MANAGEMENT
+from tests.support.addresses import claimed_net
+from tests.support.processes import OURS, ROOT
+from tests.support.programs import Missing, call, installed, program
+from tests.support.tiers import in_ci, in_full
+
+TESTS = ROOT / "tests" / "browser"
+UI = ROOT / "pyconsul_agent" / "interfaces" / "http" / "ui"
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The first takes half the processor time of the others."""
+NPM = ("npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error")
+
+
+NET = "127.16.0"
+SOURCES = {
+    "types": ["tsc", "-p", TESTS],
+    "lint": ["eslint", "-c", TESTS / "eslint.config.mjs", UI, TESTS],
+    "format": ["prettier", "--print-width=120", "--check", f"{UI}/**/*.{{js,css}}", f"{TESTS}/*.mjs"],
+}
+
+
+@pytest.fixture(scope="module")
+def packages():
+    """A folder with what package-lock.json pins."""
+    pins = (TESTS / "package.json", TESTS / "package-lock.json")
+
+    def install(folder):
+        for path in pins:
+            shutil.copy(path, folder)
+        call(*NPM, cwd=folder)
+
+    program("npm")
+    return installed("browser", pins, install)
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    for name in [os.environ["CHROMIUM"]] if "CHROMIUM" in os.environ else BROWSERS:
+        if path := shutil.which(name):
+            return path
+    raise Missing("no Chromium on this machine")
+
+
+@pytest.fixture(scope="module")
+def variables(request, chromium, packages, tmp_path_factory):
+    """The variables of node's tests. The long form has much data and every rule of axe-core in every look."""
+    with claimed_net(NET) as net, running(OURS, net, tmp_path_factory.mktemp("agents"), large=request.param) as at:
+        yield {
+            "AGENT": at.agent, "MOVED": at.moved, "LARGE": at.large, "LARGE_PID": str(at.large_pid),
+            "SECURED": at.secured, "MANAGEMENT": MANAGEMENT, "CHROMIUM": chromium, "MODULES": str(packages),
+            "FULL": "1" if request.param else "",
+        }  # fmt: skip
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("tool", SOURCES)
+def test_the_sources_pass(tool, packages):
+    name, *arguments = SOURCES[tool]
+    assert subprocess.run([packages / "node_modules" / ".bin" / name, *arguments], cwd=ROOT).returncode == 0
+
+
+@pytest.mark.parametrize("file", sorted(path.name for path in TESTS.glob("*.test.mjs")))
+@pytest.mark.parametrize("variables", [in_ci(False), in_full(True)], indirect=True)
+def test_the_interface(variables, file):
+    only = [f"--test-name-pattern={re.escape(os.environ['GREP'])}"] if "GREP" in os.environ else []
+    command = [program("node"), "--test-reporter=spec", *only, "all.mjs"]
+    assert subprocess.run(command, cwd=TESTS, env=os.environ | variables | {"ONLY": file}).returncode == 0
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder, running(OURS, NET, Path(folder), "-ui-dir", str(UI)) as served:
+        print(f"{served.agent}/ui/\n{served.secured}/ui/ with ACLs; log in with {MANAGEMENT}", flush=True)
+        signal.pause()

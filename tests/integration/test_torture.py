@@ -1,0 +1,25 @@
+"""Three real servers under seeded faults keep every promise (`scripts/torture`)."""
+
+import subprocess
+import sys
+
+import pytest
+
+from scripts.torturing.inside import why_not
+from tests.support.processes import ROOT
+from tests.support.programs import Missing
+from tests.support.tiers import fresh, in_ci, in_full
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        in_ci("--seconds 60 --seed 7"),
+        in_ci("--seconds 40 --seed 9 --tls", id="tls"),
+        in_full(f"--seconds 1200 --seed {fresh(1)[0]}"),
+    ],
+)
+def test_clients_are_told_nothing_wrong(options):
+    if reason := why_not():
+        raise Missing(reason)
+    assert subprocess.run([sys.executable, ROOT / "scripts" / "torture", *options.split()]).returncode == 0

@@ -1,0 +1,45 @@
+"""Whole clusters under drawn faults, judged by the checkers. Each run is a function of its seed (docs/testing.md)."""
+
+from collections import Counter
+
+import pytest
+
+from pyconsul_agent import simulate
+from tests.support import journal_run
+from tests.support.tiers import fresh, seeds
+from tests.support.watching import paths
+from tests.support.watching.run import outcome
+
+HEAVY = pytest.mark.heavy
+
+
+@pytest.mark.parametrize("seed", [1, 2, *seeds(range(3, 8), HEAVY, long=300)])
+def test_the_example_cluster_keeps_its_invariants(seed):
+    assert simulate.main(["--quiet", f"--seed={seed}"]) == 0
+
+
+@pytest.mark.parametrize("seed", seeds([1, 2], HEAVY, long=100))
+def test_so_it_does_over_tls(seed):
+    assert simulate.main(["--quiet", "--tls", f"--seed={seed}"]) == 0
+
+
+@pytest.mark.parametrize("seed", seeds([], long=300))
+def test_readers_of_the_journal_get_every_change_once(seed):
+    assert journal_run.run_seed(seed).total()
+
+
+@pytest.mark.parametrize("seed", seeds(range(2, 8), HEAVY, long=150))
+def test_no_watcher_sleeps_through_a_change(seed):
+    failure, changes = outcome(seed)
+    assert not failure
+    assert changes.total()
+
+
+@pytest.mark.long
+def test_fifty_seeds_change_the_answer_of_every_watched_path():
+    changes = Counter()
+    for seed in fresh(200)[150:]:
+        failure, counted = outcome(seed)
+        assert not failure
+        changes += counted
+    assert [path for path in paths.EVERY if not changes[path] and path not in paths.ALWAYS_EMPTY] == []

@@ -1,0 +1,74 @@
+"""A network with nothing but loopback for each process that runs tests, where it may have one (as root on Linux).
+
+There every address and port is free, and nothing that a test starts can reach another machine. A namespace belongs to
+a thread, and to the threads and processes that it starts afterwards.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import functools
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+CLONE_NEWNET = 0x40000000
+SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
+INTERFACE = struct.Struct("16sh22x")
+CURRENT = "/proc/thread-self/ns/net"
+
+_outer: int | None = None
+"""The descriptor of the network that this process began in, once it has made another."""
+
+
+def _enter(namespace: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace, CLONE_NEWNET):
+        raise OSError(ctypes.get_errno(), "cannot change the network namespace")
+
+
+@functools.cache
+def _own() -> int | None:
+    global _outer
+    if sys.platform != "linux":
+        return None
+    outer = os.open(CURRENT, os.O_RDONLY)
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
+        os.close(outer)
+        return None
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+        _, flags = INTERFACE.unpack(fcntl.ioctl(any_socket, SIOCGIFFLAGS, INTERFACE.pack(b"lo", 0)))
+        fcntl.ioctl(any_socket, SIOCSIFFLAGS, INTERFACE.pack(b"lo", flags | IFF_UP))
+    _outer = outer
+    return os.open(CURRENT, os.O_RDONLY)
+
+
+def go_offline() -> bool:
+    """Move this thread into the process's own network; False where there can be none."""
+    if (own := _own()) is not None:
+        _enter(own)
+    return own is not None
+
+
+def go_online() -> None:
+    """Move this thread into the network that the process began in."""
+    if _outer is not None:
+        _enter(_outer)
+
+
+@contextmanager
+def online() -> Iterator[None]:
+    """The network that the process began in, for a download."""
+    if _outer is None:
+        yield
+        return
+    before = os.open(CURRENT, os.O_RDONLY)
+    go_online()
+    try:
+        yield
+    finally:
+        _enter(before)
+        os.close(before)

@@ -1,0 +1,120 @@
+"""What all tests share: their network, the fixtures for real agents, seeds, and the meaning of a missing program."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from xdist.scheduler import LoadScopeScheduling
+
+pytest.register_assert_rewrite("conformance", "tests.support.agents")
+
+from pyconsul_agent import pytest_plugin  # noqa: E402
+from pyconsul_agent.embed import instance  # noqa: E402
+from tests.support import network, programs  # noqa: E402
+from tests.support.addresses import claimed_net  # noqa: E402
+from tests.support.agents import Agent, Program, cluster  # noqa: E402
+from tests.support.downloads import run_download  # noqa: E402
+from tests.support.processes import ROOT  # noqa: E402
+from tests.support.tiers import FIRST_FRESH  # noqa: E402
+
+TOGETHER = re.compile(r"cli/test_recordings.py::\w+\[\w+|test_the_interface\[\w+|test_(matrix|tutorials|vectors).py")
+
+
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """The package's own fixtures, also where it is not installed."""
+    if not pluginmanager.has_plugin("pyconsul"):
+        pluginmanager.register(pytest_plugin, "pyconsul")
+
+
+def pytest_configure() -> None:
+    """Draw the fresh seeds before there are workers, and keep the caller's own cluster away from the tests."""
+    os.environ.setdefault(FIRST_FRESH, str(secrets.randbelow(10**9)))
+    for name in [name for name in os.environ if name.startswith("CONSUL_") and name not in programs.CONSULS.values()]:
+        del os.environ[name]
+
+
+class Scheduling(LoadScopeScheduling):
+    """Tests that share agents or build on one another go to one worker. pytest 9.2 ignores `xdist_group`."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return found[0] if (found := TOGETHER.search(nodeid)) else nodeid
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
+    return Scheduling(config, log) if config.getoption("dist") == "loadgroup" else None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = (*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed"))
+    if any("long" in report.keywords for report in reports):
+        terminalreporter.line(f"fresh seeds: {FIRST_FRESH}={os.environ[FIRST_FRESH]}")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("docker"):
+        network.go_online()
+    else:
+        network.go_offline()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """A program that cannot be had skips its test with the reason. In CI it fails it."""
+    report = yield
+    if call.excinfo and call.excinfo.errisinstance(programs.Missing) and os.environ.get("CI") != "true":
+        report.outcome, report.longrepr = "skipped", (str(item.path), item.location[1] or 0, str(call.excinfo.value))
+    return report
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Callable[..., Agent]]:
+    """`start(program, name, address, *flags)` starts an agent, which ends with the test. A failure shows its log."""
+    with cluster(tmp_path) as start_agent:
+        yield start_agent
+
+
+@pytest.fixture
+def net() -> Iterator[str]:
+    """The first three parts of loopback addresses that are this test's alone."""
+    with claimed_net("127.0.5") as claimed:
+        yield claimed
+
+
+@pytest.fixture(scope="session")
+def real() -> Program:
+    """The command of a real Consul: $CONSUL, or else Debian 11's."""
+    return (programs.real_consul(),)
+
+
+@pytest.fixture(scope="session")
+def own_network() -> None:
+    """For tests that change addresses or take privileged ports."""
+    if not network.go_offline():
+        raise programs.Missing("a network namespace needs root on Linux")
+
+
+@pytest.fixture(scope="session")
+def image() -> str:
+    """The name of the image, built from this checkout."""
+    programs.call(ROOT / "scripts" / "docker-engine")
+    built = run_download([ROOT / "scripts" / "docker-build", "--tag", "pyconsul"])
+    assert built.returncode == 0, built.stdout + built.stderr
+    return "pyconsul"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def real_limits() -> Iterator[None]:
+    """Agents in this process have the limits of real ones, not the generous ones that users' tests get."""
+    with patch.dict(instance.DEFAULTS):
+        del instance.DEFAULTS["limits"]
+        yield

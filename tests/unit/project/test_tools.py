@@ -1,0 +1,50 @@
+"""Format, lint and types; the site; and what stands on Python's own library, on the newest Python of the machine."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.environments import environment, newest
+from tests.support.network import online
+from tests.support.processes import ROOT
+
+NEXT_TO_ASYNCIO = (
+    "env/test_*.py", "runtime/test_*.py", "http/test_tls.py", "http/test_transport.py", "http/test_streaming.py",
+    "wire/test_msgpack.py", "sim/test_process.py", "server/test_snapshot_rpc.py", "api/test_tls.py",
+    "api/test_relay.py",
+)  # fmt: skip
+
+
+def succeeds(*words):
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+    assert done.returncode == 0, (done.stdout + done.stderr)[-8000:]
+
+
+def test_format():
+    succeeds(sys.executable, "-m", "ruff", "format", "--check", "--no-cache")
+
+
+def test_lint():
+    succeeds(sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=concise")
+
+
+def test_types():
+    succeeds(sys.executable, "-m", "mypy")
+
+
+@pytest.mark.heavy
+def test_the_site_builds_without_a_dead_link():
+    with online():
+        succeeds(sys.executable, "scripts/site")
+
+
+@pytest.mark.heavy
+def test_a_newer_python_passes_what_depends_on_its_asyncio():
+    if not (found := newest()):
+        pytest.skip("this machine has no newer Python")
+    venv = ROOT / f".venv-{found.rpartition('python')[2]}"
+    python = environment(venv, ROOT / "requirements-test.lock", python=found)
+    files = sorted(path for pattern in NEXT_TO_ASYNCIO for path in (ROOT / "tests" / "unit").glob(pattern))
+    succeeds(python, "-m", "pytest", "-m", "not (process or heavy or long)", *files)
+    succeeds(python, "-m", "pyconsul_agent.simulate", "--seeds", "2", "-q")
