@@ -153,6 +153,7 @@ METHODS: Mapping[str, Access] = {
     "FederationState.List": OPERATOR_READ,
     "FederationState.ListMeshGateways": _READ_FILTERED,
     "Health.ChecksInState": _READ_FILTERED,
+    "Health.ExternalChecks": _READ_FILTERED,
     "Health.NodeChecks": _READ_FILTERED,
     "Health.ServiceChecks": _READ_FILTERED,
     "Health.ServiceNodes": _INSTANCES.hiding().viewing(visible),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Duration, later, struct, wire
+from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.checks import Expectation
 from pyconsul_agent.structs.slices import HoldsRows
@@ -65,6 +65,23 @@ class HealthCheck:
     definition: HealthCheckDefinition = wire("Definition", default=HealthCheckDefinition())
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
+
+
+@struct
+class ExternalCheck:
+    """Ours: who runs a check of a node without an agent. `state` is `running`, `unknown` or `unattended`."""
+
+    node: str = wire("Node", default="")
+    check_id: str = wire("CheckID", default="")
+    name: str = wire("Name", default="")
+    status: str = wire("Status", default="")
+    service_id: str = wire("ServiceID", default="")
+    service_name: str = wire("ServiceName", default="")
+    state: str = wire("State", default="")
+    reason: str = wire("Reason", default="")
+    agent: str = wire("Agent", default="")
+    last_run: GoTime | None = wire("LastRun", default=None)
+    last_run_by: str = wire("LastRunBy", default="")
 
 
 @struct

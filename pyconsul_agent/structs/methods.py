@@ -70,6 +70,7 @@ from pyconsul_agent.structs.requests import (
     IndexedCheckServiceNodes,
     IndexedCoordinates,
     IndexedDirEntries,
+    IndexedExternalChecks,
     IndexedGatewayServices,
     IndexedHealthChecks,
     IndexedKeyList,
@@ -206,6 +207,8 @@ FEDERATION_STATE_LIST_MESH_GATEWAYS = Method(
     "FederationState.ListMeshGateways", DCSpecificRequest, DatacenterIndexedCheckServiceNodes
 )
 HEALTH_CHECKS_IN_STATE = Method("Health.ChecksInState", ChecksInStateRequest, IndexedHealthChecks)
+HEALTH_EXTERNAL_CHECKS = Method("Health.ExternalChecks", NodeSpecificRequest, IndexedExternalChecks)
+"""Ours."""
 HEALTH_NODE_CHECKS = Method("Health.NodeChecks", NodeSpecificRequest, IndexedHealthChecks)
 HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, IndexedHealthChecks)
 HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes)

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.catalog import (
     ServiceNode,
 )
 from pyconsul_agent.structs.coordinate import Coordinate, VivaldiCoordinate
-from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, NodeInfo, ServiceInfo
+from pyconsul_agent.structs.health import CheckServiceNode, ExternalCheck, HealthCheck, NodeInfo, ServiceInfo
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.operator import AutopilotConfig, KeyringResponse
 from pyconsul_agent.structs.prepared_query import PreparedQuery, QueryDNSOptions
@@ -175,6 +175,13 @@ class IndexedGatewayServices(QueryMeta):
     """Consul's `IndexedGatewayServices`."""
 
     services: tuple[GatewayService, ...] | None = wire("Services", default=None)
+
+
+@struct
+class IndexedExternalChecks(QueryMeta):
+    """Ours: the checks of nodes without an agent, with who runs them."""
+
+    checks: tuple[ExternalCheck, ...] | None = wire("Checks", default=None)
 
 
 @struct

@@ -80,6 +80,8 @@ def test_nothing_runs_unless_it_is_switched_on():
         assert not target.asked
         assert "external_checks" not in (await run.json("client1", "/v1/agent/self"))["Stats"]
         assert await run.json("server1", "/v1/session/list") == []
+        row = (await attendance(run))["a"]
+        assert (row["State"], row["Reason"]) == ("unattended", "no agent with external_checks is at work")
 
     with_target(scenario, external_checks={})
 
@@ -115,6 +117,32 @@ def test_http_and_tcp_run_on_external_nodes_and_nothing_else_does():
         assert not target.askers(since)
 
     with_target(scenario, enable_script_checks=True)
+
+
+async def attendance(run, query=""):
+    return {row["CheckID"]: row for row in await run.json("server1", f"/v1/health/external{query}")}
+
+
+def test_the_servers_tell_when_and_by_whom_a_check_last_ran_for_a_write_a_minute():
+    async def scenario(run, target):
+        await register(run, NodeMeta=EXTERNAL, Checks=[http("a", "1s"), {"CheckID": "by hand"}])
+        await register(run, Node="other", Check=http("unmarked"))
+        await asyncio.sleep(20)
+        (runner,) = [name for name, node in run.nodes.items() if target.askers(0) == {node.ip}]
+        first, unmarked = (await attendance(run)).values()
+        assert (first["State"], first["Reason"], first["Agent"], first["LastRunBy"]) == ("running", "", runner, runner)
+        assert (unmarked["State"], unmarked["Agent"], unmarked["LastRun"]) == ("unattended", "", None)
+        assert "external-node" in unmarked["Reason"]
+        assert list(await attendance(run, "?node=EXT")) == ["a"]
+        assert list(await attendance(run, "?filter=State!=running")) == ["unmarked"]
+        written = set()
+        for _ in range(120):
+            await asyncio.sleep(1)
+            written.add((await run.json("server1", f"/v1/kv/_external-checks/reports/{runner}"))[0]["ModifyIndex"])
+        assert len(written) == 3
+        assert (await attendance(run))["a"]["LastRun"] > first["LastRun"]
+
+    with_target(scenario)
 
 
 def test_a_new_status_is_written_at_once_and_a_new_output_late(monkeypatch):

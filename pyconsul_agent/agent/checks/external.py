@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from pyconsul_agent.agent.checks.external_group import Group, owner
+from pyconsul_agent.agent.checks.external_group import Group
 from pyconsul_agent.agent.checks.runners import Result, Tools, output_limit, probe_of, run_probe
 from pyconsul_agent.agent.checks.status import CRITICAL
 from pyconsul_agent.env.log import Log
@@ -30,6 +30,7 @@ from pyconsul_agent.structs.requests import ChecksInStateRequest, TxnRequest
 from pyconsul_agent.structs.slices import SLICE, Steps
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
 from pyconsul_agent.version import VersionGate
+from pyconsul_agent.wire.external_checks import Report, digest, owner
 from pyconsul_agent.wire.msgpack import encode
 
 EXTERNAL = {"external-node": "true"}
@@ -50,6 +51,10 @@ WRITES_MAX = 32
 """Rows in a transaction. Each may need two of the 64 operations that every version allows."""
 WRITE_BYTES_MAX = 256 * 1024
 WARN_AGAIN_S = 300.0
+REPORT_PAUSE_S = 5.0
+"""Between two reports of a changed share."""
+REPORT_AGAIN_S = 60.0
+"""Between two reports that differ only in the times of runs."""
 
 Key = tuple[str, str]
 """Node and check ID."""
@@ -92,10 +97,12 @@ def check_of(definition: HealthCheckDefinition) -> CheckType | None:
 class _Running:
     """A check of this agent's share. `row` is the catalog's, as far as it is known."""
 
-    __slots__ = ("critical_since", "output_due", "result", "row", "task", "written_during")
+    __slots__ = ("critical_since", "name", "output_due", "ran_unix_s", "result", "row", "task", "written_during")
 
     def __init__(self, row: HealthCheck) -> None:
         self.row = row
+        self.name = digest(row.node, row.check_id)
+        self.ran_unix_s = 0
         self.task: asyncio.Task[None] | None = None
         self.result: Result | None = None
         self.critical_since: float | None = None
@@ -151,6 +158,7 @@ class ExternalChecks:
         """Stay in the group until cancelled."""
         loop = asyncio.get_running_loop()
         self._tasks.start(self._write_results(), "external results")
+        self._tasks.start(self._publish_reports(), "external reports")
         failing_since = loop.time()
         try:
             while True:
@@ -189,6 +197,27 @@ class ExternalChecks:
             self._follower.cancel()
         for key in list(self._running):
             self._stop(key)
+
+    async def _publish_reports(self) -> None:
+        """Tell the servers what this agent runs."""
+        published, due = Report("", {}, {}, ()), 0.0
+        while True:
+            await sleep(REPORT_PAUSE_S)
+            if not self._agents:
+                continue
+            report, now = self._own_report(), self._tools.clock.monotonic()
+            if report == published or (now < due and _outline(report) == _outline(published)):
+                continue
+            try:
+                async with timeout(CALL_S):
+                    await self._group.publish(report)
+            except (ConsulError, TimeoutError) as error:
+                self._warn("Cannot report on external checks", error=str(error) or "no answer")
+            else:
+                published, due = report, now + REPORT_AGAIN_S
+
+    def _own_report(self) -> Report:
+        return Report(self._group.session, {each.name: each.ran_unix_s for each in self._running.values()}, {}, ())
 
     # --- the share ------------------------------------------------------------------------------------------------
 
@@ -274,6 +303,7 @@ class ExternalChecks:
     def _report(self, key: Key, _: str, status: str, output: str) -> None:
         if (running := self._running.get(key)) is None:
             return
+        running.ran_unix_s = int(seconds(self._tools.clock.wall_ns()))
         running.result = Result(status, "" if self._settings.discards_output else output)
         if status != CRITICAL:
             running.critical_since = None
@@ -361,6 +391,11 @@ class ExternalChecks:
         self._log.info("External service was critical for too long, deregistered", node=node, service=service_id)
         for key in [key for key, each in self._running.items() if key[0] == node and each.row.service_id == service_id]:
             self._stop(key)
+
+
+def _outline(report: Report) -> Report:
+    """A report with whether each check has run, instead of when."""
+    return replace(report, last_runs={name: min(ran_s, 1) for name, ran_s in report.last_runs.items()})
 
 
 def _identity(row: HealthCheck) -> object:

@@ -1,4 +1,4 @@
-"""The agents that run external checks: who they are, and which node is whose.
+"""The agents that run external checks: who they are, and what they report.
 
 Each holds a key below `PREFIX` with a session. The session ends when gossip finds the agent dead, or at the earliest
 `ttl_s` after its last renewal; the agent itself stops at that earliest time.
@@ -6,14 +6,14 @@ Each holds a key below `PREFIX` with a session. The session ends when gossip fin
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import (
+    KeyListRequest,
     KeyRequest,
     KVSRequest,
     NodeSpecificRequest,
@@ -21,16 +21,10 @@ from pyconsul_agent.structs.requests import (
     SessionSpecificRequest,
 )
 from pyconsul_agent.structs.session import Session
+from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report, decode_report, encode_report
 
-PREFIX = b"_external-checks/"
 SESSION_NAME = "External checks"
 TTL_S_MIN = 10.0
-
-
-def owner(node: str, agents: Sequence[str]) -> str:
-    """The agent of a node, by rendezvous hashing: an agent that comes or goes moves no node between the others."""
-    name = node.lower()
-    return max(agents, key=lambda agent: hashlib.sha256(f"{agent}\0{name}".encode(errors="replace")).digest())
 
 
 class Group:
@@ -43,7 +37,31 @@ class Group:
         self._node = node
         self._token = token
         self._session = ""
+        self._listed: object = None
+        self._entries: tuple[DirEntry, ...] = ()
         self.ttl_s = max(ttl_s, TTL_S_MIN)
+
+    @property
+    def session(self) -> str:
+        """With which this agent holds its key."""
+        return self._session
+
+    async def publish(self, report: Report) -> None:
+        """Replace this agent's report. Raises ConsulError."""
+        entry = DirEntry(key=REPORTS + self._node.encode(errors="surrogateescape"), value=encode_report(report))
+        request = KVSRequest(datacenter=self._datacenter, op="set", dir_ent=entry, token=self._token())
+        await self._caller.call(methods.KVS_APPLY, request)
+
+    def expecting(self) -> set[str]:
+        """The checks that have `Expect` by any agent's report, as of the last renewal."""
+        found: set[str] = set()
+        for entry in self._entries:
+            if entry.key.startswith(REPORTS):
+                try:
+                    found.update(decode_report(entry.value or b"").expecting)
+                except DecodeError:
+                    continue  # somebody else's key
+        return found
 
     async def renew(self) -> tuple[str, ...]:
         """Become or stay a member for `ttl_s`; the names of all members. Raises ConsulError."""
@@ -82,7 +100,11 @@ class Group:
         return await self._caller.call(methods.SESSION_APPLY, request)
 
     async def _held(self) -> dict[bytes, str]:
-        """The keys that are locked, with their sessions."""
-        request = KeyRequest(datacenter=self._datacenter, key=PREFIX, token=self._token())
-        reply = await self._caller.call(methods.KVS_LIST, request)
-        return {entry.key: entry.session for entry in reply.entries or () if entry.session}
+        """The keys that are locked, with their sessions. Reports may be large, so values are read only after a change."""
+        listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
+        names = await self._caller.call(methods.KVS_LIST_KEYS, listing)
+        if (names.index, names.keys) != self._listed:
+            request = KeyRequest(datacenter=self._datacenter, key=PREFIX, token=self._token())
+            self._entries = (await self._caller.call(methods.KVS_LIST, request)).entries or ()
+            self._listed = names.index, names.keys
+        return {entry.key: entry.session for entry in self._entries if entry.session}

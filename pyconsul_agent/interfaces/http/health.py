@@ -8,6 +8,7 @@ from functools import partial
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
 from pyconsul_agent.interfaces.http.catalog import service_json, service_request
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
@@ -20,6 +21,7 @@ from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.methods import (
     HEALTH_CHECKS_IN_STATE,
+    HEALTH_EXTERNAL_CHECKS,
     HEALTH_NODE_CHECKS,
     HEALTH_SERVICE_CHECKS,
     HEALTH_SERVICE_NODES,
@@ -37,6 +39,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 
 NODE_READ = by_servers("node:read")
 SERVICE_READ = by_servers("service:read")
+NO_EXTERNAL_CHECKS = "the server that answers does not know who runs checks: it is Consul, or of an earlier release"
 STREAMING = 1
 """Of `QueryMeta.backend`."""
 
@@ -52,7 +55,17 @@ class Health(CachingHandlers):
             Route("/v1/health/service/", (("GET", self.service),), SERVICE_READ, blocking=True, state="catalog"),
             Route("/v1/health/connect/", (("GET", self.connect),), SERVICE_READ, blocking=True, state="catalog"),
             Route("/v1/health/ingress/", (("GET", self.ingress),), SERVICE_READ, blocking=True, state="catalog"),
+            Route("/v1/health/external", (("GET", self.external),), NODE_READ),
         ]
+
+    async def external(self, request: Request) -> Response:
+        """The checks of nodes without an agent: who runs each, and when it last ran."""
+        asked = NodeSpecificRequest(node=request.query.get("node"), **self._read_fields(request))
+        try:
+            reply = await read(self._caller, HEALTH_EXTERNAL_CHECKS, asked)
+        except UnknownMethod:
+            raise HTTPError(501, NO_EXTERNAL_CHECKS) from None
+        return json_response(reply.checks or (), request, headers=meta_headers(reply), pretty=self._defaults.pretty)
 
     async def node(self, request: Request) -> Response:
         """The checks of a node."""

@@ -7,21 +7,23 @@ from dataclasses import replace
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.acl.view import View
+from pyconsul_agent.server.acl.view import View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import wanted_tags
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, filtered
+from pyconsul_agent.server.seams import Read
 from pyconsul_agent.state import health
-from pyconsul_agent.state.catalog import connect_index, has_tags, matches_meta
+from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, has_tags, matches_meta
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
+from pyconsul_agent.structs.health import CheckServiceNode, ExternalCheck, HealthCheck
 from pyconsul_agent.structs.requests import (
     ChecksInStateRequest,
     IndexedCheckServiceNodes,
+    IndexedExternalChecks,
     IndexedHealthChecks,
     NodeSpecificRequest,
     QuerySource,
@@ -56,6 +58,19 @@ class Health(StoreFamily):
         """Checks with a status, or `any`."""
         index, rows = yield from health.in_state(store, watch, request.state, request.node_meta_filters)
         return (yield from self._checks(index, rows, request.source, request.filter, who))
+
+    @serves(methods.HEALTH_EXTERNAL_CHECKS)
+    def external_checks(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> Read[IndexedExternalChecks]:
+        """Who runs the checks of nodes without an agent, or of one of them. It never waits."""
+        from pyconsul_agent.state.external_checks import Runners, external_checks
+
+        def query(store: Store, watch: WatchSet) -> Steps[IndexedExternalChecks]:
+            rows = yield from external_checks(store, Runners(self._store), request.node)
+            kept = yield from filtered(request.filter, ExternalCheck, rows)
+            return IndexedExternalChecks(index=store.index(CHECKS, NODES), checks=kept)
+
+        at_once = replace(request, min_query_index=0)
+        return self._blocking.run(at_once, on_frozen_view(self._store, who.authorizer, query))
 
     @queries(methods.HEALTH_NODE_CHECKS, View)
     def node_checks(

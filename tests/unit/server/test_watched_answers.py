@@ -143,7 +143,7 @@ NEVER_WAIT = {
     "Internal.CatalogOverview", "Internal.EventFire", "Internal.MetricsHistory", "Operator.AutopilotGetConfiguration",
     "Operator.AutopilotState", "Operator.RaftGetConfiguration", "Operator.ServerHealth", "PreparedQuery.Execute",
     "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers",
-    "Txn.Read",
+    "Txn.Read", "Health.ExternalChecks",
 }  # fmt: skip
 NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer", "Peering.Imported"}
 NOT_WALKED = {"History.Changes", "Peering.List", "Peering.TrustBundles"}

@@ -1,0 +1,98 @@
+"""Who runs the checks of nodes without an agent, as far as the state tells: by the agents' keys and reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.state.registration import SERF_HEALTH
+from pyconsul_agent.state.store import Store, check_key, node_prefix
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.catalog import Node
+from pyconsul_agent.structs.health import ExternalCheck, HealthCheck
+from pyconsul_agent.structs.slices import SLICE, Steps
+from pyconsul_agent.wire import external_checks as external
+from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report
+
+RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
+
+
+class Runners:
+    """The agents with `external_checks`, at one moment."""
+
+    def __init__(self, store: Store) -> None:
+        """`store` is the whole one: what a caller may see depends on the checks, not on these keys."""
+        self._sessions: dict[str, str] = {}
+        self._reports: dict[str, Report | None] = {}
+        for entry in store.tables.kvs.scan(PREFIX):
+            if entry.session:
+                self._sessions[_name(entry.key, PREFIX)] = entry.session
+            elif entry.key.startswith(REPORTS):
+                self._reports[_name(entry.key, REPORTS)] = _readable(entry.value)
+        self.agents = tuple(self._sessions)
+        """Those that take part now."""
+
+    def judged(self, node: Node, check: HealthCheck) -> ExternalCheck:
+        """Who runs a check, and when it last ran."""
+        name = external.digest(check.node, check.check_id)
+        runs = ((each.last_runs.get(name, 0), agent) for agent, each in self._reports.items() if each)
+        last_s, last_agent = max(runs, default=(0, ""))
+        agent = external.owner(node.node, self.agents) if self.agents and external.is_external(node) else ""
+        state, reason = self._state(node, agent, name)
+        return ExternalCheck(
+            node=check.node, check_id=check.check_id, name=check.name, status=check.status,
+            service_id=check.service_id, service_name=check.service_name, state=state, reason=reason, agent=agent,
+            last_run=GoTime(last_s, 0) if last_s else None, last_run_by=last_agent if last_s else "",
+        )  # fmt: skip
+
+    def _state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
+        if not external.is_external(node):
+            return UNATTENDED, f'its node lacks the metadata "{external.EXTERNAL_NODE}": "true"'
+        if not agent:
+            return UNATTENDED, "no agent with external_checks is at work"
+        report = self._reports.get(agent)
+        if report is None or report.session != self._sessions[agent]:
+            return UNKNOWN, f"agent {agent} has not reported: it is starting, or of an earlier release"
+        if problem := report.problems.get(name):
+            return UNATTENDED, external.PROBLEMS.get(problem, f"agent {agent} cannot run it")
+        if name not in report.last_runs:
+            return UNATTENDED, f"agent {agent} has not taken it up; its token may not read the node or the service"
+        return (RUNNING, "") if report.last_runs[name] else (UNKNOWN, f"agent {agent} has not run it yet")
+
+
+def _name(key: bytes, prefix: bytes) -> str:
+    return key.removeprefix(prefix).decode(errors="surrogateescape")
+
+
+def _readable(value: bytes | None) -> Report | None:
+    """None for what is no report: the checks of its agent are then unknown."""
+    try:
+        return external.decode_report(value or b"")
+    except DecodeError:
+        return None
+
+
+def external_checks(store: Store, runners: Runners, node_name: str = "") -> Steps[list[ExternalCheck]]:
+    """The checks that need a runner, of one node or of all, by node and ID."""
+    if node_name:
+        nodes = [node] if (node := store.tables.nodes.get(fold(node_name))) else []
+    else:
+        nodes = yield from store.tables.nodes.scan_in_steps()
+    found: list[ExternalCheck] = []
+    work = 0
+    for node in nodes:
+        rows = [runners.judged(node, check) for check in _to_run(store, node)]
+        found += rows
+        if (work := work + 1 + len(rows)) >= SLICE:
+            work = 0
+            yield
+    return found
+
+
+def _to_run(store: Store, node: Node) -> Iterator[HealthCheck]:
+    if not external.is_external(node) and store.tables.checks.get(check_key(node.node, SERF_HEALTH)):
+        return
+    for check in store.tables.checks.scan(node_prefix(node.node)):
+        if external.needs_runner(check) or (check.check_id == external.NODE_CHECK and external.is_probed(node)):
+            yield check

@@ -1,0 +1,112 @@
+"""What the agents that run external checks and the servers agree on: marks, keys, and an agent's report. Pure.
+
+An agent holds `PREFIX + name` with a session, and keeps its report in `REPORTS + name`, which outlives the session.
+Both are ordinary keys, so every server applies them. A report names checks by digests: reading it takes no right to
+read the checks.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
+from pyconsul_agent.structs.catalog import Node
+from pyconsul_agent.structs.health import HealthCheck
+
+PREFIX = b"_external-checks/"
+REPORTS = PREFIX + b"reports/"
+EXTERNAL_NODE = "external-node"
+EXTERNAL_PROBE = "external-probe"
+NODE_CHECK = "externalNodeHealth"
+"""The ID that consul-esm gives the check of a probed node."""
+NOT_RUN = "Not run: "
+"""Begins the output of a check that is critical for want of a result."""
+DIGEST_BYTES = 9
+UNIX_S_MAX = 1 << 37
+
+REFUSED, EXPECT_HELD, NOT_RUNNABLE = "refused", "expect", "kind"
+"""Why an agent has a check in its share and yet gives no results."""
+PROBLEMS = {
+    REFUSED: "the servers refuse its results; the token of external_checks needs write for the node and the service",
+    EXPECT_HELD: "it has Expect, which is not supported while a server is Consul",
+    NOT_RUNNABLE: "a node without an agent takes only HTTP, TCP, UDP, gRPC and H2PING checks",
+}
+
+
+@record
+class Report:
+    """What one agent says of its share. Checks are named by `digest`."""
+
+    session: str
+    """With which the agent held its key then."""
+    last_runs: Mapping[str, int]
+    """Of each check the end of its last run in Unix seconds, 0 before the first."""
+    problems: Mapping[str, str]
+    """Keys of `PROBLEMS`."""
+    expecting: Sequence[str]
+    """The checks that have `Expect`, by `row_digest`. A leader of Consul lists them without it."""
+
+
+def is_external(node: Node) -> bool:
+    """Whether the node has the mark."""
+    return (node.meta or {}).get(EXTERNAL_NODE) == "true"
+
+
+def is_probed(node: Node) -> bool:
+    """Whether the node asks for `NODE_CHECK`."""
+    return is_external(node) and (node.meta or {}).get(EXTERNAL_PROBE) == "true"
+
+
+def needs_runner(check: HealthCheck) -> bool:
+    """Whether its definition names something to run. Other checks are set by whoever registers them."""
+    asked = check.definition
+    return bool(
+        asked.http or asked.tcp or asked.udp or asked.grpc or asked.h2ping or asked.script_args or asked.ttl
+        or asked.docker_container_id or asked.os_service or asked.alias_node or asked.alias_service
+    )  # fmt: skip
+
+
+def owner(node: str, agents: Sequence[str]) -> str:
+    """The agent of a node, by rendezvous hashing: an agent that comes or goes moves no node between the others."""
+    name = node.lower()
+    return max(agents, key=lambda agent: hashlib.sha256(f"{agent}\0{name}".encode(errors="replace")).digest())
+
+
+def digest(node: str, check_id: str) -> str:
+    """The name of a check in reports."""
+    name = f"{node.lower()}\0{check_id}".encode(errors="replace")
+    return base64.urlsafe_b64encode(hashlib.blake2s(name, digest_size=DIGEST_BYTES).digest()).decode()
+
+
+def row_digest(check: HealthCheck) -> str:
+    """As `digest`, but another one once the check was deregistered and registered anew."""
+    return digest(check.node, f"{check.check_id}\0{check.create_index}")
+
+
+def encode_report(report: Report) -> bytes:
+    """The value of an agent's key below `REPORTS`."""
+    document = {
+        "Session": report.session,
+        "LastRuns": report.last_runs,
+        "Problems": report.problems,
+        "Expecting": report.expecting,
+    }
+    return json.dumps(document, separators=(",", ":")).encode()
+
+
+def decode_report(value: bytes) -> Report:
+    """Raises DecodeError."""
+    try:
+        document = json.loads(value)
+    except (ValueError, RecursionError) as error:
+        raise DecodeError(f"report of external checks: {error}") from error
+    match document:
+        case {"Session": str(session), "LastRuns": dict(runs), "Problems": dict(problems), "Expecting": list(names)}:
+            are_times = all(type(each) is int and 0 <= each < UNIX_S_MAX for each in runs.values())
+            if are_times and all(isinstance(each, str) for each in (*problems.values(), *names)):
+                return Report(session, runs, problems, names)
+    raise DecodeError("report of external checks: a member is missing or of another type")
