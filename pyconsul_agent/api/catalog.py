@@ -112,8 +112,8 @@ class Catalog(Group[M]):
     ) -> Call[None]:
         """Write a node that has no agent, such as a hosted database, and a service on it.
 
-        `status` adds a check that nobody runs. `checks`, HTTP or TCP, mark the node as external, so that agents with
-        `external_checks` run them. `extra` has further fields of the request by Consul's names.
+        `status` adds a check that nobody runs. `checks` over the network mark the node as external, so that agents
+        with `external_checks` run them. `extra` has further fields of the request by Consul's names.
         """
         body: dict[str, Any] = {"Node": node, "Address": address, **given(NodeMeta=node_meta)}
         if service:
@@ -144,8 +144,10 @@ class Catalog(Group[M]):
 def _external(check: Check, number: int, service_id: str) -> Document:
     """A check as a row of the catalog with its definition. Raises ValueError for what nobody would run."""
     definition = dict(check.definition)
-    if not (definition.get("HTTP") or definition.get("TCP")):
-        raise ValueError("a node without an agent takes only HTTP and TCP checks")
+    if not any(definition.get(kind) for kind in ("HTTP", "TCP", "UDP", "GRPC", "H2PING")):
+        raise ValueError("a node without an agent takes only HTTP, TCP, UDP, gRPC and H2PING checks")
+    if definition.get("H2PING"):
+        definition.setdefault("H2PingUseTLS", True)  # an agent's default, but not the catalog's
     if counted := [name for name in THRESHOLDS if name in definition]:
         raise ValueError(f"the catalog has no place for {', '.join(counted)}")
     row: dict[str, Any] = {

@@ -242,6 +242,8 @@ def make_external_checks(
         update_interval_s=options.check_update_interval,
         output_bytes_max=options.check_output_max_size,
         discards_output=options.discard_check_output,
+        success_before_passing=options.external_checks.success_before_passing,
+        failures_before_critical=options.external_checks.failures_before_critical,
     )
     return ExternalChecks(
         _check_tools(env, node, client, tls),

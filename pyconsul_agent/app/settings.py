@@ -221,6 +221,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         rpc_connections_per_client=options.limits.rpc_max_conns_per_client,
         enable_streaming=options.rpc.enable_streaming,
         has_ca=bool(options.tls.internal_rpc.ca_file or options.tls.internal_rpc.ca_path),
+        external_checks=options.external_checks.enabled,
         session_ttl_min_s=options.session_ttl_min or SESSION_TTL_MIN_S,
         primary_datacenter=options.primary_datacenter,
         intention_policy=options.default_intention_policy,

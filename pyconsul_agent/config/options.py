@@ -419,6 +419,8 @@ class ExternalCheckOptions:
 
     enabled: bool = flag()
     token: str = text()
+    success_before_passing: int = integer(0)
+    failures_before_critical: int = integer(0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -63,6 +63,8 @@ class ServerConfig(MemberConfig):
     has_ca: bool = False
     """Whether this server can speak TLS to others, which it tells by gossip."""
     session_ttl_min_s: float = 10.0
+    external_checks: bool = False
+    """Whether this agent is to run some, though it may lack the right to say so in the state."""
     primary_datacenter: str = ""
     """Where config entries are written; empty: here."""
     connect_enabled: bool = False

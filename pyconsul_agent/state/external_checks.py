@@ -10,12 +10,14 @@ from pyconsul_agent.state.store import Store, check_key, node_prefix
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.catalog import Node
-from pyconsul_agent.structs.health import ExternalCheck, HealthCheck
+from pyconsul_agent.structs.health import EXTERNAL_NODE, ExternalCheck, HealthCheck
 from pyconsul_agent.structs.slices import SLICE, Steps
 from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report
 
 RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
+NO_AGENT = "no agent with external_checks is at work"
+IF_SWITCHED_OFF = f"; if that is meant to last, delete the keys below {PREFIX.decode()}"
 
 
 class Runners:
@@ -32,6 +34,8 @@ class Runners:
                 self._reports[_name(entry.key, REPORTS)] = _readable(entry.value)
         self.agents = tuple(self._sessions)
         """Those that take part now."""
+        self.gone = tuple(agent for agent in self._reports if agent not in self._sessions)
+        """Those of which only a report is left."""
 
     def judged(self, node: Node, check: HealthCheck) -> ExternalCheck:
         """Who runs a check, and when it last ran."""
@@ -48,9 +52,9 @@ class Runners:
 
     def _state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
         if not external.is_external(node):
-            return UNATTENDED, f'its node lacks the metadata "{external.EXTERNAL_NODE}": "true"'
+            return UNATTENDED, f'its node lacks the metadata "{EXTERNAL_NODE}": "true"'
         if not agent:
-            return UNATTENDED, "no agent with external_checks is at work"
+            return UNATTENDED, NO_AGENT + (IF_SWITCHED_OFF if self.gone else "")
         report = self._reports.get(agent)
         if report is None or report.session != self._sessions[agent]:
             return UNKNOWN, f"agent {agent} has not reported: it is starting, or of an earlier release"

@@ -9,6 +9,11 @@ from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.checks import Expectation
 from pyconsul_agent.structs.slices import HoldsRows
 
+EXTERNAL_NODE, EXTERNAL_PROBE = "external-node", "external-probe"
+"""The marks in the metadata of a node without an agent."""
+EXTERNAL_CHECKS = b"_external-checks/"
+"""Prefix of the keys of the agents that run the checks of such nodes."""
+
 
 @struct
 class HealthCheckDefinition:
@@ -43,6 +48,10 @@ class HealthCheckDefinition:
     ttl: Duration = wire("TTL", default=Duration(0), json_omit=True)
     session_name: str = later("SessionName", default="")
     expect: Expectation | None = later("Expect", default=None)
+    success_before_passing: int = later("SuccessBeforePassing", default=0)
+    """Like the next two it is never stored: a leader reads it in order to refuse it."""
+    failures_before_warning: int = later("FailuresBeforeWarning", default=0)
+    failures_before_critical: int = later("FailuresBeforeCritical", default=0)
 
 
 @struct

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 IGNORED = ("udp", "os_service", "tcp_use_tls", "h2ping_use_tls")
 """Fields of a check's definition that are dropped without a refusal, as 1.10 does."""
+THRESHOLDS = ("success_before_passing", "failures_before_warning", "failures_before_critical")
+"""Fields of a check's definition that no version stores."""
 OF_PROXY = ("access_logs", "envoy_extensions", "mutual_tls_mode")
 OF_UPSTREAM = ("destination_peer", "destination_partition")
 ROWS: Mapping[str, str] = {
@@ -48,7 +50,7 @@ PLACES: Mapping[type, tuple[str, ...]] = {
     ServiceDefinition: ("locality", "ports", "proxy", "connect"),
     ServiceConnect: ("sidecar_service",),
     HealthCheck: ("definition",),
-    HealthCheckDefinition: ("expect", "session_name", *IGNORED),
+    HealthCheckDefinition: ("expect", "session_name", *IGNORED, *THRESHOLDS),
     TxnOp: ("node", "service", "check"),
     TxnNodeOp: ("node",),
     TxnServiceOp: ("service",),
@@ -57,12 +59,14 @@ PLACES: Mapping[type, tuple[str, ...]] = {
 """Of each struct, those fields and the ones that lead to them."""
 
 
-def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED) -> str:
+def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS) -> str:
     """Names the first field that is set although it cannot be stored; empty if there is none."""
     for each in item if isinstance(item, tuple) else (item,):
         for name in PLACES[type(each)]:
             if not (inner := getattr(each, name)) or name in ignored:
                 continue
+            if name in THRESHOLDS:
+                return f"the catalog has no place for {name}"
             if name == "expect":
                 if problem := gate.own_refusal("Expect"):
                     return problem
@@ -93,6 +97,8 @@ def _without(item: Any, gate: VersionGate) -> Any:
     for name in PLACES[type(item)]:
         if name in ROWS:
             changes[name] = getattr(type(item)() if gate.refusal(ROWS[name], name) else item, name)
+        elif name in THRESHOLDS:
+            changes[name] = 0
         elif name != "expect" and (inner := getattr(item, name)):
             changes[name] = _without(inner, gate)
     return replace(item, **changes)

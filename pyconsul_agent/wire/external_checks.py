@@ -15,12 +15,10 @@ from collections.abc import Mapping, Sequence
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.catalog import Node
-from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 
-PREFIX = b"_external-checks/"
+PREFIX = EXTERNAL_CHECKS
 REPORTS = PREFIX + b"reports/"
-EXTERNAL_NODE = "external-node"
-EXTERNAL_PROBE = "external-probe"
 NODE_CHECK = "externalNodeHealth"
 """The ID that consul-esm gives the check of a probed node."""
 NOT_RUN = "Not run: "
@@ -28,11 +26,11 @@ NOT_RUN = "Not run: "
 DIGEST_BYTES = 9
 UNIX_S_MAX = 1 << 37
 
-REFUSED, EXPECT_HELD, NOT_RUNNABLE = "refused", "expect", "kind"
+REFUSED, HELD, NOT_RUNNABLE = "refused", "held", "kind"
 """Why an agent has a check in its share and yet gives no results."""
 PROBLEMS = {
     REFUSED: "the servers refuse its results; the token of external_checks needs write for the node and the service",
-    EXPECT_HELD: "it has Expect, which is not supported while a server is Consul",
+    HELD: "a server is Consul, and would drop a field of its definition, such as Expect",
     NOT_RUNNABLE: "a node without an agent takes only HTTP, TCP, UDP, gRPC and H2PING checks",
 }
 

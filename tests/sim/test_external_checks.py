@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections import defaultdict
+from dataclasses import replace
 from itertools import combinations
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from pyconsul_agent.env.base import peer_of, serve_streams
 from pyconsul_agent.server.endpoints import txn
 from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.state import health
+from pyconsul_agent.version import VersionGate
 from tests.sim.single import register, send
 from tests.sim.test_cluster import run_example
 from tests.support.acl_cluster import rule, simulate
@@ -19,6 +22,7 @@ CHECKS = int(os.environ.get("EXTERNAL_CHECKS", "48"))
 """For the takeover; the long form has 1,000."""
 ON = {"external_checks": {"enabled": True}}
 EXTERNAL = {"external-node": "true"}
+ALL_RIGHTS = "".join(rule(f"{kind}_prefix", "", "write") for kind in ("key", "session", "node", "service"))
 
 
 class Target:
@@ -86,7 +90,7 @@ def test_nothing_runs_unless_it_is_switched_on():
     with_target(scenario, external_checks={})
 
 
-def test_http_and_tcp_run_on_external_nodes_and_nothing_else_does():
+def test_checks_of_the_network_run_on_external_nodes_and_other_kinds_fail():
     async def scenario(run, target):
         script = {"ScriptArgs": ["true"], "Interval": "5s"}
         checks = [
@@ -97,19 +101,24 @@ def test_http_and_tcp_run_on_external_nodes_and_nothing_else_does():
             {"CheckID": "shut", "Status": "passing", "Definition": {"TCP": f"{TARGET}:81", "Interval": "5s"}},
             {"CheckID": "script", "Status": "warning", "Definition": script},
             {"CheckID": "by hand", "Status": "warning"},
+            {"CheckID": "grpc", "Status": "passing", "Definition": {"GRPC": f"{TARGET}:81", "Interval": "5s"}},
+            {"CheckID": "h2ping", "Status": "passing", "Definition": {"H2PING": f"{TARGET}:81", "Interval": "5s"}},
+            {"CheckID": "udp", "Definition": {"UDP": f"{TARGET}:81", "Timeout": "1s"}},
         ]
         await register(run, NodeMeta=EXTERNAL, Checks=checks)
         await register(run, Node="other", Check=http("unmarked"))
         await asyncio.sleep(15)
         assert await statuses(run) == {
             "plain": "passing", "expects": "critical", "both": "passing", "open": "passing", "shut": "critical",
-            "script": "warning", "by hand": "warning",
+            "script": "critical", "by hand": "warning", "grpc": "critical", "h2ping": "critical", "udp": "passing",
         }  # fmt: skip
+        assert (await rows(run))["script"]["Output"].startswith("Not run: a node without an agent takes only HTTP")
+        assert "connection refused" in (await rows(run))["grpc"]["Output"]
         assert (await rows(run))["expects"]["Output"].startswith("Expect.Status: wanted 204, got 200\n")
         assert (await rows(run))["expects"]["Definition"] == checks[1]["Definition"]
         assert set(target.asked) == {"/plain", "/expects", "/both"}
         shares = [(await run.json(name, "/v1/agent/self"))["Stats"]["external_checks"] for name in run.nodes]
-        assert sorted(tuple(share.values()) for share in shares) == [("2", "0", "0"), ("2", "5", "1")]
+        assert sorted(tuple(share.values()) for share in shares) == [("2", "0", "0"), ("2", "8", "1")]
         await register(run, NodeMeta={"external-node": "false"})
         await asyncio.sleep(20)
         since = run.world.loop.time()
@@ -247,6 +256,162 @@ def test_the_documented_rights_suffice_and_a_refused_row_holds_no_other_back():
         assert "check=shown" in warning and "Permission denied" in warning
 
     simulate(scenario)
+
+
+def test_a_check_that_its_runner_cannot_read_or_write_turns_critical_and_says_why():
+    async def scenario(site):
+        server = await site.server()
+        rights = rule("key_prefix", "_external-checks/", "write") + rule("session", "client", "write")
+        rights += rule("node", "ext", "write") + rule("service", "db", "write") + rule("service", "shown", "read")
+        await site.client(server, external_checks={"enabled": True, "token": await server.token(rights)})
+        async with Target(site.world):
+            for name in ("db", "shown", "hidden"):
+                row = {"Node": "ext", "Address": TARGET, "NodeMeta": EXTERNAL, "Service": {"Service": name}}
+                check = {**http(name), "ServiceID": name, "Status": "passing"}
+                await server.ok("PUT /v1/catalog/register", {**row, "Check": check})
+            await asyncio.sleep(90)
+            db, hidden, shown = await server.ok("GET /v1/health/node/ext")
+            assert [row["Status"] for row in (db, hidden, shown)] == ["passing", "critical", "critical"]
+            assert "may not read" in hidden["Output"] and "needs write" in shown["Output"]
+            reader = await server.token(rule("node", "ext", "read") + rule("service", "db", "read"))
+            assert [row["CheckID"] for row in await server.ok("GET /v1/health/external", token=reader)] == ["db"]
+
+    simulate(scenario)
+
+
+def test_checks_turn_critical_at_a_server_whose_token_cannot_even_take_part():
+    async def scenario(site):
+        server = await site.server(external_checks={"enabled": True, "token": "anonymous"})
+        check = {**http("a"), "Status": "passing"}
+        await server.ok(
+            "PUT /v1/catalog/register", {"Node": "ext", "Address": TARGET, "NodeMeta": EXTERNAL, "Check": check}
+        )
+        await asyncio.sleep(90)
+        (row,) = await server.ok("GET /v1/health/node/ext")
+        assert (row["Status"], row["Output"]) == ("critical", "Not run: no agent with external_checks is at work")
+
+    simulate(scenario)
+
+
+def test_checks_turn_critical_when_their_last_runner_is_gone_until_its_keys_are_deleted():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server, external_checks={"enabled": True, "token": await server.token(ALL_RIGHTS)})
+        check = {**http("a"), "Status": "passing"}
+        registration = {"Node": "ext", "Address": TARGET, "NodeMeta": EXTERNAL, "Check": check}
+        async with Target(site.world):
+            await server.ok("PUT /v1/catalog/register", registration)
+            await asyncio.sleep(20)
+            client.node.kill()
+            await asyncio.sleep(55)
+            assert (await server.ok("GET /v1/health/node/ext"))[0]["Status"] == "passing"
+            await asyncio.sleep(45)
+        (row,) = await server.ok("GET /v1/health/external")
+        assert (row["Status"], row["State"], row["Agent"], row["LastRunBy"]) == ("critical", "unattended", "", "client")
+        await server.ok("DELETE /v1/kv/_external-checks/?recurse")
+        await server.ok("PUT /v1/catalog/register", registration)
+        await asyncio.sleep(90)
+        assert (await server.ok("GET /v1/health/node/ext"))[0]["Status"] == "passing"
+
+    simulate(scenario)
+
+
+def test_a_probed_node_has_a_check_of_its_own_while_it_asks_for_one():
+    async def scenario(run, target):
+        probed = {**EXTERNAL, "external-probe": "true"}
+        for port in (80, 81):  # a refusal is an answer too
+            await register(
+                run, Node=f"n{port}", Address=TARGET, NodeMeta=probed, Service={"Service": "db", "Port": port}
+            )
+        await asyncio.sleep(15)
+        assert len(await run.json("server1", "/v1/health/service/db?passing")) == 2
+        assert [row["State"] for row in await run.json("server1", "/v1/health/external")] == ["running"] * 2
+        for node in run.nodes.values():
+            run.world.network.cut(node.host, run.world.host(TARGET))
+        await asyncio.sleep(25)
+        assert await run.json("server1", "/v1/health/service/db?passing") == []
+        assert "no answer at TCP 80 or" in (await rows(run, "n80"))["externalNodeHealth"]["Output"]
+        await register(run, Node="n80", Address=TARGET, NodeMeta=EXTERNAL)
+        await asyncio.sleep(20)
+        assert (await rows(run, "n80"), list(await rows(run, "n81"))) == ({}, ["externalNodeHealth"])
+
+    with_target(scenario)
+
+
+def test_thresholds_hold_for_all_checks_and_those_of_a_definition_are_refused():
+    async def scenario(run, target):
+        async def runs_until(status):
+            before = len(target.asked["/a"])
+            while await statuses(run) != {"a": status}:
+                await asyncio.sleep(0.5)
+            return len(target.asked["/a"]) - before
+
+        await register(run, NodeMeta=EXTERNAL, Check=http("a"))
+        assert await runs_until("passing") == 1
+        target.status = 500
+        assert await runs_until("critical") == 3
+        target.status = 200
+        assert await runs_until("passing") == 2
+        counted = {"Address": TARGET, "Check": http("b", FailuresBeforeCritical=3)}
+        status, text = await send(run, "/v1/catalog/register", {"Node": "ext", **counted})
+        assert status == 500 and "no place for thresholds" in text
+        assert await send(run, "/v1/catalog/register", {"Node": "unmarked", **counted}) == (200, "true")
+        assert (await rows(run, "unmarked"))["b"]["Definition"] == http("b")["Definition"]
+
+    with_target(scenario, external_checks={"enabled": True, "success_before_passing": 2, "failures_before_critical": 3})
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_a_write_without_the_marks_keeps_them_where_external_checks_run(enabled):
+    async def scenario(run, target):
+        marks, node = {**EXTERNAL, "external-probe": "true"}, {"Node": "ext", "Address": TARGET}
+        await asyncio.sleep(5)
+        for path, body in (
+            ("/v1/catalog/register", {**node, "NodeMeta": {"rack": "1"}}),
+            ("/v1/txn", [{"Node": {"Verb": "set", "Node": {**node, "Meta": {"rack": "1"}}}}]),
+        ):
+            await register(run, NodeMeta={**marks, "old": "1"})
+            assert (await send(run, path, body))[0] == 200
+            meta = (await run.json("server1", "/v1/catalog/node/ext"))["Node"]["Meta"]
+            assert meta == {"rack": "1", **(marks if enabled else {})}
+
+    with_target(scenario, external_checks={"enabled": enabled})
+
+
+def test_a_udp_check_is_refused_where_the_catalog_would_drop_its_address():
+    async def scenario(run, target):
+        await asyncio.sleep(5)
+        check = {"CheckID": "a", "Definition": {"UDP": f"{TARGET}:53"}}
+        body = {"Node": "ext", "Address": TARGET, "NodeMeta": EXTERNAL, "Check": check}
+        status, text = await send(run, "/v1/catalog/register", body)
+        assert status == 500 and "udp needs present_version" in text
+
+    with_target(scenario, present_version="1.10.11")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_check_that_a_leader_of_consul_lists_without_its_expectation_is_not_written(monkeypatch, restarts):
+    async def scenario(run, target):
+        await register(run, NodeMeta=EXTERNAL, Check=http("a", Expect={"Status": [204]}))
+        await asyncio.sleep(20)
+        (runner,) = [node for node in run.nodes.values() if target.askers(0) == {node.ip}]
+        in_state = health.in_state
+
+        def without_expect(*given):
+            index, found = yield from in_state(*given)
+            return index, [replace(row, definition=replace(row.definition, expect=None)) for row in found]
+
+        monkeypatch.setattr(health, "in_state", without_expect)
+        monkeypatch.setattr(VersionGate, "own_refusal", lambda gate, what: "a server is Consul")
+        if restarts:
+            runner.kill()
+            runner.start()
+        await asyncio.sleep(100)
+        row = (await rows(run))["a"]
+        assert (row["Status"], row["Definition"]["Expect"]) == ("critical", {"Status": [204]})
+        assert "a server is Consul" in (await attendance(run))["a"]["Reason"]
+
+    with_target(scenario)
 
 
 def test_missing_rights_are_named_in_the_log():

@@ -1,43 +1,46 @@
-"""External checks: the HTTP and TCP definitions in the catalog of nodes that have no agent.
+"""External checks: the definitions in the catalog of nodes that have no agent, and the probes of such nodes.
 
-Three loops: one stays in the group of agents that share these nodes, one follows the catalog and runs this agent's
-share, one writes results. Every write is a compare-and-set of the row as it was read, so it never brings back or
-overwrites what somebody has deregistered or changed since.
+Four loops: one stays in the group of agents that share these nodes, one follows the catalog and runs this agent's
+share, one writes results, one reports what runs. Every write of a result is a compare-and-set of the row as it was
+read, so it never brings back or overwrites what somebody has deregistered or changed since.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import replace
 from functools import partial
 
+from pyconsul_agent.agent.checks.external_check import SharedCheck, check_of, has_result, is_node_check
 from pyconsul_agent.agent.checks.external_group import Group
-from pyconsul_agent.agent.checks.runners import Result, Tools, output_limit, probe_of, run_probe
-from pyconsul_agent.agent.checks.status import CRITICAL
+from pyconsul_agent.agent.checks.node_probe import node_probe
+from pyconsul_agent.agent.checks.runners import Probe, Result, Tools, output_limit, probe_of, run_probe
+from pyconsul_agent.agent.checks.status import CRITICAL, Thresholds
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.structs.base import duration, record, seconds
-from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
-from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition
+from pyconsul_agent.structs.health import EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 from pyconsul_agent.structs.later_fields import unavailable
-from pyconsul_agent.structs.methods import HEALTH_CHECKS_IN_STATE, TXN_APPLY
-from pyconsul_agent.structs.requests import ChecksInStateRequest, TxnRequest
+from pyconsul_agent.structs.methods import CATALOG_LIST_NODES, CATALOG_NODE_SERVICES, HEALTH_CHECKS_IN_STATE, TXN_APPLY
+from pyconsul_agent.structs.requests import ChecksInStateRequest, DCSpecificRequest, NodeSpecificRequest, TxnRequest
 from pyconsul_agent.structs.slices import SLICE, Steps
-from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
+from pyconsul_agent.structs.txn import TxnOp
 from pyconsul_agent.version import VersionGate
-from pyconsul_agent.wire.external_checks import Report, digest, owner
+from pyconsul_agent.wire import external_checks as external
+from pyconsul_agent.wire.external_checks import Report, needs_runner, owner, row_digest
 from pyconsul_agent.wire.msgpack import encode
 
-EXTERNAL = {"external-node": "true"}
+EXTERNAL = {EXTERNAL_NODE: "true"}
+PROBED = {**EXTERNAL, EXTERNAL_PROBE: "true"}
 CHECKS_MAX = 16_384
 """Of one agent's share."""
-INTERVAL = duration(30.0)
-"""Of a definition without one."""
+NODE_PROBE = CheckType(interval=duration(10.0))
+NODE_CHECK_NAME = "External Node Status"
 FIRST_RUN_S_MAX = 5.0
 """First runs are spread over at most this, so that a takeover is quick whatever the intervals are."""
 RENEW_S = 2.0
@@ -71,45 +74,8 @@ class ExternalSettings:
     """How long a new output waits while the status stays."""
     output_bytes_max: int
     discards_output: bool
-
-
-def check_of(definition: HealthCheckDefinition) -> CheckType | None:
-    """What runs for a definition; None unless it is HTTP or TCP. Only these fields are taken, so never a script."""
-    if not (definition.http or definition.tcp):
-        return None
-    return CheckType(
-        http=definition.http,
-        header=definition.header,
-        method=definition.method,
-        body=definition.body,
-        disable_redirects=definition.disable_redirects,
-        expect=definition.expect,
-        tcp=definition.tcp,
-        tcp_use_tls=definition.tcp_use_tls,
-        tls_server_name=definition.tls_server_name,
-        tls_skip_verify=definition.tls_skip_verify,
-        interval=definition.interval if definition.interval > 0 else INTERVAL,
-        timeout=max(definition.timeout, duration(0)),
-        output_max_size=definition.output_max_size,
-    )
-
-
-class _Running:
-    """A check of this agent's share. `row` is the catalog's, as far as it is known."""
-
-    __slots__ = ("critical_since", "name", "output_due", "ran_unix_s", "result", "row", "task", "written_during")
-
-    def __init__(self, row: HealthCheck) -> None:
-        self.row = row
-        self.name = digest(row.node, row.check_id)
-        self.ran_unix_s = 0
-        self.task: asyncio.Task[None] | None = None
-        self.result: Result | None = None
-        self.critical_since: float | None = None
-        self.output_due = 0.0
-        """From when on a result is written for its output alone."""
-        self.written_during = -1
-        """The number of the list that was being fetched when it was last written: that list may be older."""
+    success_before_passing: int = 0
+    failures_before_critical: int = 0
 
 
 class ExternalChecks:
@@ -135,15 +101,17 @@ class ExternalChecks:
         self._follower: asyncio.Task[None] | None = None
         self._expiry: asyncio.TimerHandle | None = None
         self._lists = 0
-        self._running: dict[Key, _Running] = {}
+        self._running: dict[Key, SharedCheck] = {}
+        self._runners: dict[Key, asyncio.Task[None]] = {}
+        self._probed: dict[str, str] = {}
         self._unwritten: dict[Key, None] = {}
         self._has_unwritten = asyncio.Event()
         self._warned: dict[str, float] = {}
 
     def stats(self) -> dict[str, str]:
         """The section of `consul info`: the size of the group, and this agent's share."""
-        nodes = {node for node, _ in self._running}
-        return {"agents": str(len(self._agents)), "checks": str(len(self._running)), "nodes": str(len(nodes))}
+        nodes = {node for node, _ in self._runners}
+        return {"agents": str(len(self._agents)), "checks": str(len(self._runners)), "nodes": str(len(nodes))}
 
     def _warn(self, text: str, **fields: str) -> None:
         """Each text at most once in `WARN_AGAIN_S`."""
@@ -217,7 +185,19 @@ class ExternalChecks:
                 published, due = report, now + REPORT_AGAIN_S
 
     def _own_report(self) -> Report:
-        return Report(self._group.session, {each.name: each.ran_unix_s for each in self._running.values()}, {}, ())
+        checks = self._running.values()
+        return Report(
+            self._group.session,
+            {each.name: each.ran_unix_s for each in checks},
+            {each.name: problem for each in checks if (problem := self._problem(each))},
+            [row_digest(each.row) for each in checks if each.row.definition.expect or each.problem == external.HELD],
+        )
+
+    def _problem(self, shared: SharedCheck) -> str:
+        """Why the catalog gets no results of a check; empty if it does."""
+        if unavailable(shared.row, self._gate, ignored=()):
+            return external.HELD
+        return shared.problem or (external.REFUSED if shared.is_refused else "")
 
     # --- the share ------------------------------------------------------------------------------------------------
 
@@ -238,15 +218,36 @@ class ExternalChecks:
             try:
                 async with timeout(2 * CALL_S + (LIST_WAIT_S if index else 0)):
                     reply = await self._tools.caller.call(HEALTH_CHECKS_IN_STATE, request)
+                    probed = await self._probed_nodes()
             except (ConsulError, TimeoutError) as error:
                 index = 0
                 self._warn("Cannot list external checks", error=str(error) or "no answer")
             else:
-                if not reply.health_checks and (known or is_first):  # servers do not tell what ACLs hide
+                if not (reply.health_checks or probed) and (known or is_first):  # servers do not tell what ACLs hide
                     self._log.info("No external node has checks, or the token may not read them")
-                index, is_first = reply.index, False
-                known = await paced(self._share(reply.health_checks or (), agents, known))
+                index, is_first, self._probed = reply.index, False, probed
+                known = await paced(self._share(_with_node_checks(reply.health_checks or (), probed), agents, known))
             await sleep(LIST_PAUSE_S)
+
+    async def _probed_nodes(self) -> dict[str, str]:
+        """Their addresses, by name. Raises ConsulError."""
+        request = DCSpecificRequest(datacenter=self._settings.datacenter, node_meta_filters=PROBED, token=self._token())
+        reply = await self._tools.caller.call(CATALOG_LIST_NODES, request)
+        return {node.node: node.address or node.node for node in reply.nodes or ()}
+
+    async def _ports_of(self, node: str) -> list[int]:
+        """Those of a node's services; asked for until a server answers or the session ends."""
+        request = NodeSpecificRequest(datacenter=self._settings.datacenter, node=node, token=self._token())
+        while True:
+            try:
+                async with timeout(CALL_S):
+                    found = (await self._tools.caller.call(CATALOG_NODE_SERVICES, request)).node_services
+            except (ConsulError, TimeoutError) as error:
+                self._warn("Cannot list the services of an external node", node=node, error=str(error) or "no answer")
+                await sleep(RENEW_S)
+            else:
+                services = (found.services if found else None) or {}
+                return sorted({each.port for each in services.values() if each and 0 < each.port <= 0xFFFF})
 
     def _share(
         self, rows: Sequence[HealthCheck], agents: Sequence[str], known: dict[str, bool]
@@ -254,13 +255,14 @@ class ExternalChecks:
         """Run those of `rows` that are this agent's, and no others. Gives, as `known` has, which nodes are its own."""
         is_own: dict[str, bool] = {}
         kept: set[Key] = set()
+        expecting = self._expecting()
         for count, row in enumerate(rows, 1):
             if row.node not in is_own:
                 is_known = row.node in known
                 is_own[row.node] = known[row.node] if is_known else owner(row.node, agents) == self._settings.node
             if is_own[row.node] and len(kept) >= CHECKS_MAX:
                 self._warn("Too many external checks for one agent, the others are not run", limit=str(CHECKS_MAX))
-            elif is_own[row.node] and self._keep_running(row):
+            elif is_own[row.node] and self._keep_running(row, expecting):
                 kept.add((row.node, row.check_id))
             if count % SLICE == 0:
                 yield
@@ -268,71 +270,80 @@ class ExternalChecks:
             self._stop(key)
         return is_own
 
-    def _keep_running(self, row: HealthCheck) -> bool:
-        """Start a check, or take note of its row. False if it is none to run."""
+    def _expecting(self) -> set[str]:
+        """While a server is Consul, the checks that were seen with `Expect`: as a leader it lists them without."""
+        if not self._gate.own_refusal("Expect"):
+            return set()
+        return self._group.expecting() | set(self._own_report().expecting)
+
+    def _keep_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
+        """Start a check, or take note of its row. False if it needs no runner."""
         key = row.node, row.check_id
-        running = self._running.get(key)
-        if running is not None and (
-            running.written_during == self._lists and row.modify_index < running.row.modify_index
-        ):
+        shared = self._running.get(key)
+        if shared is not None and shared.written_during == self._lists and row.modify_index < shared.row.modify_index:
             return True
-        if running is not None and _identity(running.row) == _identity(row):
-            running.row = row
-            self._note_change(key, running)
+        address, problem = self._probed.get(row.node, "") if is_node_check(row) else "", ""
+        if expecting and not row.definition.expect and row_digest(row) in expecting:
+            problem = external.HELD
+        if shared is not None and shared.is_same(row) and shared.address == address and (
+            bool(problem) == (shared.problem == external.HELD)
+        ):  # fmt: skip
+            shared.row = row
+            self._note_change(key, shared)
             return True
         self._stop(key)
-        if (check := check_of(row.definition)) is None:
-            if row.definition.interval > 0:
-                self._warn("External checks are run only for HTTP and TCP", node=row.node, check=row.check_id)
+        if not (needs_runner(row) or is_node_check(row)):
             return False
-        running = self._running[key] = _Running(row)
-        if row.output:
-            running.output_due = self._tools.clock.monotonic() + self._settings.update_interval_s
-        probe = probe_of(check, self._tools, output_limit(check, self._settings.output_bytes_max))
-        work = run_probe(check, probe, partial(self._report, key), self._tools.random, first_s_max=FIRST_RUN_S_MAX)
-        running.task = self._tasks.start_task(work, f"external check {row.node}/{row.check_id}")
+        shared = self._running[key] = SharedCheck(row, address, problem)
+        if not problem:
+            self._start(key, shared)
         return True
+
+    def _start(self, key: Key, shared: SharedCheck) -> None:
+        row, settings = shared.row, self._settings
+        if shared.address:
+            check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._tools)
+        elif (defined := check_of(row.definition)) is not None:
+            check, probe = defined, probe_of(defined, self._tools, output_limit(defined, settings.output_bytes_max))
+        else:
+            if needs_runner(row):
+                shared.problem = external.NOT_RUNNABLE
+                shared.result = Result(CRITICAL, external.NOT_RUN + external.PROBLEMS[shared.problem])
+            self._note_change(key, shared)
+            return
+        thresholds = Thresholds(settings.success_before_passing, settings.failures_before_critical)
+        if has_result(row):
+            shared.output_due = self._tools.clock.monotonic() + settings.update_interval_s
+            thresholds.resume()
+        work = run_probe(
+            check, partial(self._timed, shared, probe), partial(self._report, key), self._tools.random,
+            first_s_max=FIRST_RUN_S_MAX, thresholds=thresholds,
+        )  # fmt: skip
+        self._runners[key] = self._tasks.start_task(work, f"external check {row.node}/{row.check_id}")
 
     def _stop(self, key: Key) -> None:
         self._unwritten.pop(key, None)
-        if (running := self._running.pop(key, None)) is not None and running.task is not None:
-            running.task.cancel()
+        self._running.pop(key, None)
+        if (task := self._runners.pop(key, None)) is not None:
+            task.cancel()
 
     # --- results --------------------------------------------------------------------------------------------------
 
-    def _report(self, key: Key, _: str, status: str, output: str) -> None:
-        if (running := self._running.get(key)) is None:
-            return
-        running.ran_unix_s = int(seconds(self._tools.clock.wall_ns()))
-        running.result = Result(status, "" if self._settings.discards_output else output)
-        if status != CRITICAL:
-            running.critical_since = None
-        elif running.critical_since is None:
-            running.critical_since = self._tools.clock.monotonic()
-        self._note_change(key, running)
+    async def _timed(self, shared: SharedCheck, probe: Probe) -> Result:
+        try:
+            return await probe()
+        finally:
+            shared.ran_unix_s = int(seconds(self._tools.clock.wall_ns()))
 
-    def _note_change(self, key: Key, running: _Running) -> None:
-        if self._operations(running):
+    def _report(self, key: Key, _: str, status: str, output: str) -> None:
+        if (shared := self._running.get(key)) is not None:
+            shared.take(Result(status, "" if self._settings.discards_output else output), self._tools.clock.monotonic())
+            self._note_change(key, shared)
+
+    def _note_change(self, key: Key, shared: SharedCheck) -> None:
+        if shared.operations(self._tools.clock.monotonic()):
             self._unwritten[key] = None
             self._has_unwritten.set()
-
-    def _operations(self, running: _Running) -> tuple[TxnOp, ...]:
-        """What is to be written for a check now; nothing while the catalog says what it should."""
-        row, result, now = running.row, running.result, self._tools.clock.monotonic()
-        if result is None:
-            return ()
-        limit_s, since = seconds(row.definition.deregister_critical_service_after), running.critical_since
-        is_reaped = bool(row.service_id) and since is not None and 0 < limit_s <= now - since
-        is_news = result.status != row.status or (
-            result.output != row.output and (now >= running.output_due or not row.output)
-        )
-        if not (is_reaped or is_news):
-            return ()
-        update = TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=result.status, output=result.output)))
-        if not is_reaped:
-            return (update,)
-        service = NodeService(id=row.service_id, service=row.service_name)
-        return update, TxnOp(service=TxnServiceOp(verb="delete", node=row.node, service=service))
 
     async def _write_results(self) -> None:
         """What fails is written after the check's next run, or the next list."""
@@ -353,8 +364,8 @@ class ExternalChecks:
         rows = size = 0
         while self._unwritten and rows < WRITES_MAX and size < WRITE_BYTES_MAX:
             del self._unwritten[key := next(iter(self._unwritten))]
-            operations = self._operations(self._running[key])
-            if problem := unavailable(operations, self._gate):  # the write would strip the definition
+            operations = self._running[key].operations(self._tools.clock.monotonic())
+            if problem := unavailable(operations, self._gate, ignored=()):  # the write would strip the definition
                 self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=problem)
             elif operations:
                 batch += [(key, operation) for operation in operations]
@@ -372,7 +383,8 @@ class ExternalChecks:
         if reply.errors:
             refused = {batch[error.op_index][0]: error.what for error in reply.errors if error.op_index < len(batch)}
             for key, what in refused.items():
-                if not what.endswith("index is stale"):
+                if not what.endswith("index is stale") and key in self._running:
+                    self._running[key].is_refused = True
                     self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=what)
             self._unwritten |= {
                 key: None for key, _ in batch if refused and key not in refused and key in self._running
@@ -380,8 +392,8 @@ class ExternalChecks:
             return
         for row in (result.check for result in reply.results or () if result.check is not None):
             running = self._running.get((row.node, row.check_id))
-            if running and _identity(running.row) == _identity(row) and row.modify_index >= running.row.modify_index:
-                running.row, running.written_during = row, self._lists
+            if running and running.is_same(row) and row.modify_index >= running.row.modify_index:
+                running.row, running.written_during, running.is_refused = row, self._lists, False
                 running.output_due = self._tools.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
             if (gone := operation.service) is not None:
@@ -398,6 +410,8 @@ def _outline(report: Report) -> Report:
     return replace(report, last_runs={name: min(ran_s, 1) for name, ran_s in report.last_runs.items()})
 
 
-def _identity(row: HealthCheck) -> object:
-    """What must stay the same for earlier results of a check to count."""
-    return row.create_index, row.service_id, row.definition
+def _with_node_checks(rows: Sequence[HealthCheck], probed: Iterable[str]) -> list[HealthCheck]:
+    """`rows`, and one without an index for each probed node whose own check is yet to be written."""
+    written = {row.node for row in rows if row.check_id == external.NODE_CHECK}
+    missing = (node for node in probed if node not in written)
+    return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK, name=NODE_CHECK_NAME) for node in missing)]

@@ -100,7 +100,7 @@ class Group:
         return await self._caller.call(methods.SESSION_APPLY, request)
 
     async def _held(self) -> dict[bytes, str]:
-        """The keys that are locked, with their sessions. Reports may be large, so values are read only after a change."""
+        """The locked keys, with their sessions. Reports may be large, so values are read only after a change."""
         listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
         names = await self._caller.call(methods.KVS_LIST_KEYS, listing)
         if (names.index, names.keys) != self._listed:

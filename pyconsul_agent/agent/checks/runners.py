@@ -84,12 +84,23 @@ def probe_of(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
     return cast(MakeProbe, module.probe)(check, tools, output_bytes_max)
 
 
+def thresholds_of(check: CheckType) -> Thresholds:
+    """Those of a definition, with nothing counted."""
+    return Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
+
+
 async def run_probe(
-    check: CheckType, probe: Probe, report: Report, rng: random.Random, *, first_s_max: float = math.inf
+    check: CheckType,
+    probe: Probe,
+    report: Report,
+    rng: random.Random,
+    *,
+    first_s_max: float = math.inf,
+    thresholds: Thresholds | None = None,
 ) -> None:
-    """Probe within the first interval, then an interval after the end of each run."""
+    """Probe within the first interval, then an interval after the end of each run. `thresholds` go on counting."""
     interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
-    thresholds = Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
+    thresholds = thresholds or thresholds_of(check)
     await sleep(rng.uniform(0, min(FIRST_RUN * interval_s, first_s_max)))
     while True:
         try:

@@ -24,6 +24,10 @@ class Thresholds:
         self._successes = success_before_passing
         self._failures = failures_before_critical
 
+    def resume(self) -> None:
+        """Count from nothing, for a check that has a status from earlier runs."""
+        self._successes = self._failures = 0
+
     def count(self, status: str) -> str:
         """Count a result; the status to report, empty when the last one stays."""
         if status in (PASSING, WARNING):

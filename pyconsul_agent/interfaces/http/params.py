@@ -11,7 +11,7 @@ from pyconsul_agent.interfaces.http.server.head import milliseconds
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, secret_of
 from pyconsul_agent.structs.base import Duration, record
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.later_fields import IGNORED, unavailable
+from pyconsul_agent.structs.later_fields import IGNORED, THRESHOLDS, unavailable
 from pyconsul_agent.structs.requests import (
     WAIT_DEFAULT,
     WAIT_MAX,
@@ -99,7 +99,9 @@ def asks_peer(request: Request, defaults: Defaults) -> bool:
 
 def refuse_later_fields(body: object, defaults: Defaults) -> None:
     """Raises HTTPError for a registration with a field that cannot be stored."""
-    if problem := unavailable(body, defaults.gate, () if defaults.presented.is_default else IGNORED):
+    if problem := unavailable(
+        body, defaults.gate, THRESHOLDS if defaults.presented.is_default else THRESHOLDS + IGNORED
+    ):
         raise HTTPError(400, f"Request decode failed: {problem}")
 
 

@@ -13,6 +13,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_registration
 from pyconsul_agent.server.acl.view import NameView, View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered, node_id_problem, propose
 from pyconsul_agent.server.seams import Proposer, Read
@@ -191,7 +192,10 @@ class Catalog(StoreFamily):
     @serves(methods.CATALOG_REGISTER)
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
         """Write a node with what comes with it."""
+        given = (*(request.checks or ()), *((request.check,) if request.check else ()))
         request = checked_registration(as_presented(request, self._gate))
+        if (meta := with_marks(self._store, request.node, request.node_meta)) is not request.node_meta:
+            request = replace(request, node_meta=meta)
         if request.service is not None:
             check_native_port(self._store, self._gate, request.node, request.service)
         if who is not UNRESTRICTED or self._gate.presented.later_errors:
@@ -200,6 +204,7 @@ class Catalog(StoreFamily):
             _check_spelling(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
+        refuse_unstored(self._store, self._gate, request.node, None if request.skip_node_update else meta, given)
         await propose(self._proposer, CommandType.REGISTER, request)
         return Empty()
 

@@ -20,6 +20,7 @@ from pyconsul_agent.server.endpoints.catalog import (
     check_service_meta,
     checked_service,
 )
+from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.seams import Endpoint, Proposer
@@ -185,11 +186,16 @@ class Txn:
             if is_later and not read and (problem := self._gate.refusal("get_or_empty", "get-or-empty beside writes")):
                 raise RPCError(problem)
             return op
+        if op.check is not None and op.check.verb in ("set", "cas"):
+            refuse_unstored(self._store, self._gate, op.check.check.node, None, (op.check.check,))
         op = as_presented(op, self._gate)
         if read and _writes(op):
             raise RPCError("cannot write in a read-only transaction")  # it would answer as if it had
         if op.node is not None and op.node.verb != "get":
-            check_node(op.node.node.node, op.node.node.id)
+            node = op.node.node
+            check_node(node.node, node.id)
+            if op.node.verb not in DELETES and (meta := with_marks(self._store, node.node, node.meta)) is not node.meta:
+                return replace(op, node=replace(op.node, node=replace(node, meta=meta)))
         elif op.node is not None and not read and op.node.node.id and node_id_problem(op.node.node.id):
             raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":

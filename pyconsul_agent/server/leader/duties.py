@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER
 from pyconsul_agent.serf.consul import ServerInfo
@@ -26,8 +27,12 @@ from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS
 from pyconsul_agent.structs.requests import AutopilotSetConfigRequest
+from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire import msgpack
+
+EXTERNAL_CHECKS_LOOK_S = 10.0
 
 
 def make_autopilot(core: Core) -> Autopilot:
@@ -95,10 +100,25 @@ def make_leader_loop(
             *access.duties,
             *([("replication of config entries", methods.replication.run)] if methods.replication else []),
             ("connect CA", connect.run),
+            ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
         ),
         later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
         measure=meter,
     )  # fmt: skip
+
+
+async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
+    """Look for checks that nobody runs, while this datacenter is known to use external checks."""
+    duty = None
+    while True:
+        await sleep(EXTERNAL_CHECKS_LOOK_S)
+        if not (core.config.external_checks or core.store.tables.kvs.has_prefix(EXTERNAL_CHECKS)):
+            duty = None
+            continue
+        from pyconsul_agent.server.leader.external_checks import UnattendedChecks
+
+        duty = duty or UnattendedChecks(core.store, core.raft, gate, core.env.clock.monotonic, core.log)
+        await duty.look()
 
 
 class Establishment:

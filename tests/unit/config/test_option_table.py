@@ -288,6 +288,8 @@ def process(options):
 
 
 ELSEWHERE = {
+    "external_checks.failures_before_critical": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
+    "external_checks.success_before_passing": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
     "external_checks.token": ("tests/sim/test_external_checks.py", "def test_the_documented_rights_suffice"),
     "data_dir": ("tests/unit/agent/test_persist.py", "Persistence(files or RealFiles(), str(folder)"),
     "pid_file": ("tests/unit/app/test_unsupported.py", "pid_file("),

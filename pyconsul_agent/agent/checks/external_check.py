@@ -1,0 +1,113 @@
+"""One external check of this agent's share: what runs for its row, and what is to be written of its results. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pyconsul_agent.agent.checks.runners import Result
+from pyconsul_agent.agent.checks.status import CRITICAL
+from pyconsul_agent.structs.base import duration, seconds
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition
+from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
+from pyconsul_agent.wire.external_checks import NODE_CHECK, NOT_RUN, digest, needs_runner
+
+INTERVAL = duration(30.0)
+"""Of a definition without one."""
+
+
+def check_of(definition: HealthCheckDefinition) -> CheckType | None:
+    """What runs for a definition; None unless it is of the network. Only these fields count, so never a script."""
+    if not (definition.http or definition.tcp or definition.udp or definition.grpc or definition.h2ping):
+        return None
+    return CheckType(
+        http=definition.http,
+        header=definition.header,
+        method=definition.method,
+        body=definition.body,
+        disable_redirects=definition.disable_redirects,
+        expect=definition.expect,
+        tcp=definition.tcp,
+        tcp_use_tls=definition.tcp_use_tls,
+        udp=definition.udp,
+        grpc=definition.grpc,
+        grpc_use_tls=definition.grpc_use_tls,
+        h2ping=definition.h2ping,
+        h2ping_use_tls=definition.h2ping_use_tls,
+        tls_server_name=definition.tls_server_name,
+        tls_skip_verify=definition.tls_skip_verify,
+        interval=definition.interval if definition.interval > 0 else INTERVAL,
+        timeout=max(definition.timeout, duration(0)),
+        output_max_size=definition.output_max_size,
+    )
+
+
+def is_node_check(row: HealthCheck) -> bool:
+    """Whether it is the row that `external-probe` asks for."""
+    return row.check_id == NODE_CHECK and not row.service_id and not needs_runner(row)
+
+
+def has_result(row: HealthCheck) -> bool:
+    """Whether its output is that of a run."""
+    return bool(row.output) and not row.output.startswith(NOT_RUN)
+
+
+class SharedCheck:
+    """`row` is the catalog's, as far as it is known. `address` is that of a probed node, for its own check."""
+
+    __slots__ = (
+        "address", "critical_since", "is_refused", "name", "output_due", "problem", "ran_unix_s", "result", "row",
+        "written_during",
+    )  # fmt: skip
+
+    def __init__(self, row: HealthCheck, address: str = "", problem: str = "") -> None:
+        self.row = row
+        self.address = address
+        self.problem = problem
+        """Why it is not run: a key of `PROBLEMS`."""
+        self.name = digest(row.node, row.check_id)
+        self.ran_unix_s = 0
+        self.result: Result | None = None
+        self.is_refused = False
+        """Whether the servers refused its last write."""
+        self.critical_since: float | None = None
+        self.output_due = 0.0
+        """From when on a result is written for its output alone."""
+        self.written_during = -1
+        """The number of the list that was being fetched when it was last written: that list may be older."""
+
+    def is_same(self, row: HealthCheck) -> bool:
+        """Whether earlier results count for `row`. A node's own check has no index before its first write."""
+        own = self.row
+        return own.create_index in (0, row.create_index) and (own.service_id, own.definition) == (
+            row.service_id, row.definition,
+        )  # fmt: skip
+
+    def take(self, result: Result, now: float) -> None:
+        """A run has given a result that counts."""
+        self.result = result
+        if result.status != CRITICAL:
+            self.critical_since = None
+        elif self.critical_since is None:
+            self.critical_since = now
+
+    def operations(self, now: float) -> tuple[TxnOp, ...]:
+        """What is to be written now; nothing while the catalog says what it should."""
+        row, result = self.row, self.result
+        if is_node_check(row) and not self.address:
+            return (TxnOp(check=TxnCheckOp(verb="delete-cas", check=row)),)
+        if result is None:
+            return ()
+        limit_s, since = seconds(row.definition.deregister_critical_service_after), self.critical_since
+        is_reaped = bool(row.service_id) and since is not None and 0 < limit_s <= now - since
+        is_news = result.status != row.status or (
+            result.output != row.output and (now >= self.output_due or not has_result(row))
+        )
+        if not (is_reaped or is_news or self.is_refused):
+            return ()
+        update = TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=result.status, output=result.output)))
+        if not is_reaped:
+            return (update,)
+        service = NodeService(id=row.service_id, service=row.service_name)
+        return update, TxnOp(service=TxnServiceOp(verb="delete", node=row.node, service=service))

@@ -1,0 +1,88 @@
+"""The check of a node with the metadata `external-probe`: whether its address answers at all.
+
+consul-esm pings, which takes a privilege. Here any answer counts, also a refusal: to a connection to a port of one of
+the node's services, or to a datagram to the port of traceroute.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from pyconsul_agent.agent.checks.runners import Probe, Result, Tools
+from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
+from pyconsul_agent.env.base import Net
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import DialRefused, NetError
+
+TIMEOUT_S = 5.0
+PORTS_MAX = 8
+ADDRESSES_MAX = 2
+USUAL_PORTS = (80, 443)
+"""For a node whose services name none."""
+TRACEROUTE_PORT = 33434
+
+
+def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], tools: Tools) -> Probe:
+    """`ports_of` gives the ports of the node's services; it is asked at first, and after a failure."""
+    ports: Sequence[int] = ()
+
+    async def probe() -> Result:
+        nonlocal ports
+        ports = ports or (await ports_of())[:PORTS_MAX] or USUAL_PORTS
+        try:
+            async with timeout(TIMEOUT_S):
+                hosts = await tools.resolver.resolve(address)
+        except (NetError, TimeoutError) as error:
+            return Result(CRITICAL, f"Node {address} is not reachable: {str(error) or 'its name was not resolved'}")
+        if await _answers(tools.net, hosts[:ADDRESSES_MAX], ports):
+            return Result(PASSING, f"Node {address} is reachable")
+        tried, ports = ", ".join(map(str, ports)), ()
+        return Result(CRITICAL, f"Node {address} is not reachable: no answer at TCP {tried} or UDP {TRACEROUTE_PORT}")
+
+    return probe
+
+
+async def _answers(net: Net, hosts: Sequence[str], ports: Sequence[int]) -> bool:
+    attempts = [asyncio.ensure_future(_answers_tcp(net, host, port)) for host in hosts for port in ports]
+    attempts += [asyncio.ensure_future(_answers_udp(net, host)) for host in hosts]
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            if await attempt:
+                return True
+        return False
+    finally:
+        for each in attempts:
+            each.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
+
+
+async def _answers_tcp(net: Net, host: str, port: int) -> bool:
+    try:
+        transport, _ = await net.connect(asyncio.Protocol, host, port, timeout_s=TIMEOUT_S)
+    except NetError as error:
+        return isinstance(error, DialRefused)
+    transport.abort()
+    return True
+
+
+async def _answers_udp(net: Net, host: str) -> bool:
+    heard, peer = asyncio.Event(), (host, TRACEROUTE_PORT)
+
+    def failed(error: NetError) -> None:
+        if isinstance(error, DialRefused):  # any other error is a router's, not the node's
+            heard.set()
+
+    own = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - connected to one peer
+    try:
+        socket = await net.datagrams(lambda data, from_: heard.set(), own, 0, connected=(peer, failed))
+    except NetError:
+        return False
+    try:
+        socket.send(b"", peer)
+        async with timeout(TIMEOUT_S):
+            return await heard.wait()
+    except TimeoutError:
+        return False
+    finally:
+        socket.close()

@@ -1,0 +1,55 @@
+"""Writes to nodes without an agent, in a datacenter that runs their checks: none may end a check unnoticed.
+
+The leader decides before the write enters the log, so every server applies the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.state.registration import SERF_HEALTH
+from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
+from pyconsul_agent.structs.later_fields import THRESHOLDS, unavailable
+from pyconsul_agent.version import VersionGate
+
+Meta = Mapping[str, str] | None
+
+
+def with_marks(store: Store, node: str, meta: Meta) -> Meta:
+    """The metadata to store. The marks stay unless `meta` names `external-node`, or an agent has the node now.
+
+    compat: Consul replaces all metadata, so that registering another service ends the checks of the node.
+    """
+    known = store.tables.nodes.get(fold(node))
+    stored = (known.meta if known else None) or {}
+    if stored.get(EXTERNAL_NODE) != "true" or EXTERNAL_NODE in (meta or {}) or not _runs_checks(store):
+        return meta
+    if store.tables.checks.get(check_key(node, SERF_HEALTH)):
+        return meta
+    return {**{key: stored[key] for key in (EXTERNAL_NODE, EXTERNAL_PROBE) if key in stored}, **(meta or {})}
+
+
+def refuse_unstored(store: Store, gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]) -> None:
+    """Raises RPCError for a check of an external node that would run otherwise than it is defined.
+
+    `meta` is what the node will have, None if it stays. compat: Consul drops these fields.
+    """
+    if meta is None and (known := store.tables.nodes.get(fold(node))):
+        meta = known.meta
+    if (meta or {}).get(EXTERNAL_NODE) != "true" or not _runs_checks(store):
+        return
+    for check in checks:
+        if any(getattr(check.definition, name) > 1 for name in THRESHOLDS):
+            raise RPCError(
+                f'check "{check.check_id or check.name}": the catalog has no place for thresholds; set '
+                "success_before_passing and failures_before_critical in the agents' external_checks"
+            )
+        if problem := unavailable(check, gate, ignored=THRESHOLDS):
+            raise RPCError(problem)
+
+
+def _runs_checks(store: Store) -> bool:
+    return store.tables.kvs.has_prefix(EXTERNAL_CHECKS)

@@ -1,0 +1,82 @@
+"""External checks that nobody runs turn critical. The leader does it, since it needs neither a runner nor a token."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from typing import TypeVar
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
+from pyconsul_agent.state.registration import CRITICAL
+from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.health import ExternalCheck
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.later_fields import unavailable
+from pyconsul_agent.structs.requests import TxnRequest
+from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp
+from pyconsul_agent.version import VersionGate
+from pyconsul_agent.wire.external_checks import NOT_RUN, REPORTS, is_external
+
+T = TypeVar("T")
+
+GRACE_S = 60.0
+"""Longer than a takeover, and than the restart of the only agent."""
+REPORT_KEPT_S = 3600.0
+"""Of an agent that has gone, while others are at work."""
+OPERATIONS_MAX = 32
+
+
+class UnattendedChecks:
+    """For one term of leadership."""
+
+    def __init__(self, store: Store, proposer: Proposer, gate: VersionGate, now: Callable[[], float], log: Log) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._gate = gate
+        self._now = now
+        self._log = log
+        self._unattended_since: dict[tuple[str, str], float] = {}
+        self._gone_since: dict[str, float] = {}
+
+    async def look(self) -> None:
+        """Fail what has been unattended for `GRACE_S`, and delete old reports. What fails is tried at the next look."""
+        runners = Runners(self._store)
+        rows = await paced(external_checks(self._store, runners))
+        unattended = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}
+        self._unattended_since = self._since(self._unattended_since, unattended)
+        self._gone_since = self._since(self._gone_since, runners.gone if runners.agents else ())
+        due = [unattended[key] for key, since in self._unattended_since.items() if self._now() - since >= GRACE_S]
+        try:
+            for start in range(0, len(due), OPERATIONS_MAX):
+                await self._write(tuple(self._failing(due[start : start + OPERATIONS_MAX])))
+            for agent in [agent for agent, since in self._gone_since.items() if self._now() - since >= REPORT_KEPT_S]:
+                report = DirEntry(key=REPORTS + agent.encode(errors="surrogateescape"))
+                await self._write((TxnOp(kv=TxnKVOp(verb="delete", dir_ent=report)),))
+        except RPCError as error:
+            self._log.error("failed to write for external checks", error=str(error))
+
+    def _since(self, known: dict[T, float], present: Iterable[T]) -> dict[T, float]:
+        now = self._now()
+        return {key: known.get(key, now) for key in present}
+
+    def _failing(self, checks: Iterable[ExternalCheck]) -> Iterator[TxnOp]:
+        tables = self._store.tables
+        for check in checks:
+            node, row = tables.nodes.get(fold(check.node)), tables.checks.get(check_key(check.node, check.check_id))
+            output = NOT_RUN + check.reason
+            if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
+                continue
+            if not unavailable(row, self._gate, ignored=()):  # else the write would strip the definition
+                self._log.warn("nobody runs an external check", node=row.node, check=row.check_id, reason=check.reason)
+                yield TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=CRITICAL, output=output)))
+
+    async def _write(self, operations: tuple[TxnOp, ...]) -> None:
+        if operations:
+            await propose(self._proposer, CommandType.TXN, TxnRequest(ops=operations))
