@@ -8,6 +8,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.plan import Absent, Branch, NodeLookup, ServiceLookup, plan
+from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.version import DEFAULT, REFERENCE
 from pyconsul_agent.wire import dns
 from tests.sim.single import register, send
@@ -147,11 +148,30 @@ def test_nearest_fails_over_to_another_datacenter_and_returns():
             for node in ("server1", "client1"):
                 assert await everywhere(run, node, "web.nearest") == wanted
         assert (await ask(run, "client1", "web.nearest.consul.", "SRV")).answers[0].data[1] == "far.node.dc2.consul."
+        assert (await ask(run, "client1", "db.nearest.consul.")).flags & 15 == dns.NXDOMAIN
         run.cluster.isolate(far)
-        assert (await ask(run, "client1", "web.nearest.consul.", wait_s=3)).flags & 15 == dns.NXDOMAIN
+        for pause_s in (0, 300):  # silent, then known to have failed
+            await asyncio.sleep(pause_s)
+            assert (await ask(run, "client1", "web.nearest.consul.", wait_s=3)).flags & 15 == dns.SERVFAIL
         run.cluster.heal()
 
     run_example(scenario, **FLAGS)
+
+
+def test_a_recursors_denial_of_a_reverse_name_is_passed_on_only_if_the_catalog_was_asked(monkeypatch):
+    async def deny(recursor, data, query, *, tcp):
+        return data[:2] + bytes([0x81, 0x80 | dns.NXDOMAIN]) + data[4:]
+
+    async def scenario(run):
+        async def rcode():
+            return (await ask(run, "client1", "1.0.9.10.in-addr.arpa.", "PTR", wait_s=30)).flags & 15
+
+        assert await rcode() == dns.NXDOMAIN
+        run.nodes["server1"].kill()
+        assert await rcode() == dns.SERVFAIL
+
+    monkeypatch.setattr(Recursor, "forward", deny)
+    run_example(scenario, **FLAGS, recursors=["10.9.0.53"])
 
 
 def test_names_by_place_show_what_the_token_of_dns_may_read():

@@ -81,7 +81,11 @@ class Failed(Exception):
 
 
 class Unanswered(Exception):
-    """A reverse name that the catalog does not know: others may."""
+    """A reverse name that the catalog does not know: others may. `is_sure` unless it could not be asked."""
+
+    def __init__(self, *, is_sure: bool = True) -> None:
+        super().__init__()
+        self.is_sure = is_sure
 
 
 class Recursor(Protocol):
@@ -258,17 +262,20 @@ class Lookups:
             outcome = await self._rows(query, rows, plan.datacenter, ttl, depth, is_ranked=True)
             outcome.is_fixed, outcome.made_of = outcome.is_fixed or outcome.made_of is not None, None
             return outcome
+        rcode = NXDOMAIN
         for name in [name for name in await self._datacenters() if name != plan.datacenter][:FAILOVERS_MAX]:
             try:
                 async with timeout(FAILOVER_S):
                     rows = await self._instances(replace(plan, datacenter=name, place=""))
-            except (Failed, TimeoutError):
+            except (Failed, TimeoutError) as error:
+                if not isinstance(error, Failed) or error.rcode == SERVFAIL:
+                    rcode = SERVFAIL  # it may have some
                 self._log.debug("no answer of a datacenter for a nearest service", datacenter=name)
             if rows:
                 outcome = await self._rows(query, self._shuffled(rows), name, ttl, depth)
                 outcome.made_of, outcome.is_fixed = None, False
                 return outcome
-        raise Failed(NXDOMAIN)
+        raise Failed(rcode)
 
     async def _datacenters(self) -> Sequence[str]:
         """The nearest first. Raises Failed."""
@@ -418,20 +425,16 @@ class Lookups:
         )
 
     async def _reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
-        """The node, else the service, with that address. A catalog that cannot be asked knows neither."""
-        record = None
-        if plan.address is not None:
+        """The node, else the service, with that address. Raises Unanswered."""
+        record, is_sure = None, True
+        for find in (self._node_at, self._service_at):
             try:
-                record = await self._node_at(query, plan.address)
-            except Failed:
-                record = None
-            if record is None:
-                try:
-                    record = await self._service_at(query, plan.address)
-                except Failed:
-                    record = None
+                if record is None and plan.address is not None:
+                    record = await find(query, plan.address)
+            except Failed as failure:
+                is_sure = is_sure and failure.rcode != SERVFAIL
         if record is None:
-            raise Unanswered
+            raise Unanswered(is_sure=is_sure)
         outcome = Outcome(NOERROR, Built([record], []))
         if query.type == SOA:
             self._add_soa(outcome, query)

@@ -34,7 +34,7 @@ from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, PreparedReplies
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
-from pyconsul_agent.wire.dns import CannotPack, Query, parse_query, parse_usual_query
+from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, parse_query, parse_usual_query
 
 QUERIES_MAX = 2048
 """Queries in work at once; further ones get SERVFAIL at once."""
@@ -268,8 +268,10 @@ class DNSServer:
         reverse, began = isinstance(plan, plans.Reverse), self._now()
         try:
             outcome = await self._lookups.answer(query, plan, peer[0])
-        except Unanswered:
-            return await self._recursed(query, data, peer, tcp=tcp)
+        except Unanswered as unanswered:
+            theirs = await self._recursed(query, data, peer, tcp=tcp)
+            # compat: Consul passes on the recursors' denial of a name that its catalog may have.
+            return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else failure(query)
         finally:
             self._meter.answered(self._now() - began, reverse=reverse)
         reply = await paced(finish_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
