@@ -19,7 +19,7 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import STATUSES, CheckType, Expectation
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
-from pyconsul_agent.wire.go.gotypes import parse_duration
+from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 from pyconsul_agent.wire.redaction import is_secret_name, redacted
 
 Which = Literal["published", "internal"]
@@ -30,7 +30,11 @@ SOURCE = {"external-source": "docker"}
 PREFIX = "SERVICE_"
 OF_PORT = patterns.pattern(r"(\d+)_(.+)")
 NAME = patterns.pattern(r"(?:\d+_)?NAME")
-INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT")
+INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
+OF_CHECKS = frozenset({
+    "CHECK_INTERVAL", "CHECK_TIMEOUT", "CHECK_INITIAL_STATUS", "CHECK_DEREGISTER_AFTER", "CHECK_EXPECT",
+    "CHECK_HTTP_METHOD", "CHECK_HTTPS_METHOD", "CHECK_GRPC_USE_TLS", "CHECK_TLS_SKIP_VERIFY",
+})  # fmt: skip
 KNOWN = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
 EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 COMMA = patterns.pattern(r"(?<!\\),")
@@ -48,10 +52,11 @@ class Port:
 
 @record
 class Described:
-    """A service with its checks."""
+    """A service with its checks. `ignored` are labels about checks that have no effect."""
 
     service: NodeService
     checks: tuple[CheckType, ...]
+    ignored: tuple[str, ...] = ()
 
 
 def services_of(container: Mapping[str, Any], which: Which, *, node: str, address: str) -> list[Described]:
@@ -147,10 +152,11 @@ def _described(
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
     udp = ":udp" if port.protocol == "udp" else ""
     meta = {key.lower(): text for key, text in words.items() if key not in KNOWN and not key.startswith("CHECK_")}
+    tags = tuple(tag.replace("\\,", ",") for tag in COMMA.split(words.get("TAGS", "")) if tag)
     service = NodeService(
         id=words.get("ID") or f"{node}:{name}:{port.inside}{udp}",
         service=words.get("NAME") or (f"{image}-{port.inside}" if several else image),
-        tags=tuple(tag.replace("\\,", ",") for tag in COMMA.split(words.get("TAGS", "")) if tag),
+        tags=(*tags, "udp") if udp and "udp" not in tags else tags,
         address=port.address,
         port=port.outside,
         meta={**meta, **SOURCE, "container": name},
@@ -159,13 +165,17 @@ def _described(
         raise ValueError(re.sub(r"\*+", "***", problem))  # it goes to the log, so without the value
     if problem := meta_problem(service.meta):
         raise ValueError(problem)
-    check = _check(words, port.address or address, port.outside)
-    return Described(service, (check,) if check else ())
-
-
-def _check(words: Mapping[str, str], address: str, port: int) -> CheckType | None:
-    """The check that a container asks for. Raises ValueError for a duration that is none."""
     kind = next((kind for kind in CHECKS if words.get(kind)), "")
+    asked = [key for key, text in words.items() if text and key.startswith("CHECK_")]
+    ignored = tuple(PREFIX + key for key in sorted(asked) if key != kind and key not in OF_CHECKS)
+    if ignored and not kind:  # without a check the service would count as healthy
+        raise ValueError(f"{ignored[0]} is not supported: use one of {', '.join(PREFIX + each for each in CHECKS)}")
+    check = _check(words, kind, port.address or address, port.outside)
+    return Described(service, (check,) if check else (), ignored)
+
+
+def _check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
+    """The check that a container asks for. Raises ValueError for a label that cannot be read."""
     if words.get("CHECK_EXPECT") and "HTTP" not in kind:
         raise ValueError("SERVICE_CHECK_EXPECT needs SERVICE_CHECK_HTTP or SERVICE_CHECK_HTTPS")
     if not kind:
@@ -174,19 +184,31 @@ def _check(words: Mapping[str, str], address: str, port: int) -> CheckType | Non
     status = words.get("CHECK_INITIAL_STATUS", "")
     if status and status not in STATUSES:
         raise ValueError(f"SERVICE_CHECK_INITIAL_STATUS must be one of {', '.join(sorted(STATUSES))}")
+    reap_after = _duration(words, "CHECK_DEREGISTER_AFTER")
     if kind == "CHECK_TTL":
-        return CheckType(ttl=_duration(words, kind), status=status)
+        return CheckType(ttl=_duration(words, kind), status=status, deregister_critical_service_after=reap_after)
     script = text.replace("$SERVICE_IP", address).replace("$SERVICE_PORT", str(port))
     return CheckType(
         http=f"{kind.removeprefix('CHECK_').lower()}://{where}/{text.lstrip('/')}" if "HTTP" in kind else "",
-        method=words.get("CHECK_HTTP_METHOD", "") if "HTTP" in kind else "",
+        method=words.get(f"{kind}_METHOD") or words.get("CHECK_HTTP_METHOD", "") if "HTTP" in kind else "",
         tcp=where if kind == "CHECK_TCP" else "",
+        grpc=where if kind == "CHECK_GRPC" else "",
+        grpc_use_tls=kind == "CHECK_GRPC" and _is_on(words, "CHECK_GRPC_USE_TLS"),
+        tls_skip_verify=_is_on(words, "CHECK_TLS_SKIP_VERIFY"),
+        deregister_critical_service_after=reap_after,
         script_args=("/bin/sh", "-c", script) if kind == "CHECK_SCRIPT" else None,
         interval=_duration(words, "CHECK_INTERVAL", INTERVAL),
         timeout=_duration(words, "CHECK_TIMEOUT"),
         status=status,
         expect=_expectation(words),
     )
+
+
+def _is_on(words: Mapping[str, str], key: str) -> bool:
+    try:
+        return parse_bool(words.get(key) or "false")
+    except ValueError:
+        raise ValueError(f"{PREFIX}{key} must be true or false") from None
 
 
 def _duration(words: Mapping[str, str], key: str, default: str = "0") -> Duration:

@@ -216,6 +216,10 @@ class Containers:
                     judge(one.service, one.checks)
                     self._registry.add_service(one.service, one.checks, token=token, replace_checks=True)
                     known[name], self._tokens_used[name] = one, token
+                    if one.ignored:
+                        self._log.warn(
+                            "labels of a container have no effect", service=name, labels=" ".join(one.ignored)
+                        )
             except (ValueError, PermissionDenied) as error:
                 refused[name] = f"{name}: {error}"
                 lacks_right |= isinstance(error, PermissionDenied)

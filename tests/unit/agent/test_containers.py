@@ -62,6 +62,20 @@ def test_labels_name_services_and_win_over_the_environment():
     assert found[0].service.meta["region"] == "us2"
 
 
+def test_the_service_of_a_udp_port_has_that_tag_once():
+    for tags in ("eu", "eu,udp"):
+        udp, tcp = described(ports={"514/udp": 9514, "80/tcp": 8000}, labels={"SERVICE_514_TAGS": tags})
+        assert (udp.service.tags, tcp.service.tags) == (("eu", "udp"), ())
+
+
+def test_a_label_about_checks_that_has_no_effect_is_named_and_never_leaves_a_service_unchecked():
+    labels = {"SERVICE_CHECK_CMD": "/ready"}
+    with pytest.raises(ValueError, match="SERVICE_CHECK_CMD is not supported"):
+        described(ports={"80/tcp": 8000}, labels=labels)
+    (found,) = described(ports={"80/tcp": 8000}, labels={**labels, "SERVICE_CHECK_HTTP": "/", "SERVICE_CHECK_TCP": "1"})
+    assert found.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
+
+
 def test_an_ignored_container_has_none():
     assert described(ports={"80/tcp": 8000}, environ={"SERVICE_IGNORE": "yes"}) == []
 
@@ -72,6 +86,11 @@ def test_an_ignored_container_has_none():
         ({"CHECK_HTTP": "/health", "CHECK_INTERVAL": "15s", "CHECK_TIMEOUT": "1s"},
          {"http": "http://10.0.0.1:8000/health", "interval": duration(15), "timeout": duration(1)}),
         ({"80_CHECK_HTTPS": "x"}, {"http": "https://10.0.0.1:8000/x", "interval": duration(10)}),
+        ({"CHECK_GRPC": "true", "CHECK_GRPC_USE_TLS": "true", "CHECK_TLS_SKIP_VERIFY": "true"},
+         {"grpc": "10.0.0.1:8000", "grpc_use_tls": True, "tls_skip_verify": True, "interval": duration(10)}),
+        ({"CHECK_HTTPS": "/", "CHECK_HTTPS_METHOD": "HEAD", "CHECK_DEREGISTER_AFTER": "10m"},
+         {"http": "https://10.0.0.1:8000/", "method": "HEAD", "interval": duration(10),
+          "deregister_critical_service_after": duration(600)}),
         ({"CHECK_TCP": "true"}, {"tcp": "10.0.0.1:8000", "interval": duration(10)}),
         ({"CHECK_TTL": "30s", "CHECK_INITIAL_STATUS": "passing"}, {"ttl": duration(30), "status": "passing"}),
         ({"CHECK_SCRIPT": "nc $SERVICE_IP $SERVICE_PORT"},
