@@ -7,6 +7,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.cli import import_preview
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
@@ -222,11 +223,11 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     prefix = context.text("prefix").rstrip("/")
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
-    if context.on("dry-run"):
-        return _compare(context, api, dict(keyed))
     for key, entry in keyed:  # compat: Consul writes the keys before it
         if problem := _malformed(key, entry):
             return context.complain(problem)
+    if context.on("dry-run"):
+        return _compare(context, api, dict(keyed)) or _foresee(context, api, keyed)
     # On a terminal the lines that follow say how far it is.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
     with progress:
@@ -259,10 +260,25 @@ def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
     return 0
 
 
+def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
+    """Name the keys at which an import would stop."""
+    from pyconsul_agent.cli.diffs import printable
+
+    values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
+    requests = [
+        (key, len(import_preview.transaction(key, entry.flags, from_base64(entry.value))))
+        for key, entry in keyed
+        if not _fits_a_path(key)
+    ]
+    with failing("Error! Cannot tell whether the import would succeed", APIError):
+        stops = [*import_preview.too_large(api, values, requests), *import_preview.forbidden(api, list(dict(keyed)))]
+    for key, reason in stops:
+        context.complain(f"Error! The import would stop at key {printable(key)}: {reason}")
+    return 1 if stops else 0
+
+
 def _present(api: API, key: str) -> Pair | None:
-    """A key as it is now. Raises APIError, and ValueError for one that cannot be written."""
-    if not key or key.startswith("/"):
-        raise ValueError("Invalid key. Key must not be empty or begin with a '/'")
+    """A key that is not `_malformed`, as it is now. Raises APIError."""
     if _fits_a_path(key):
         return next(iter(_read(api, key, {}) or ()), None)
     answer = api.put("/v1/txn", body=json.dumps([{"KV": {"Verb": "get", "Key": key}}]).encode())
@@ -326,8 +342,7 @@ def _written(api: API, key: str, entry: Entry) -> str:
         if _fits_a_path(key):
             api.put(f"/v1/kv/{key}", {"flags": str(entry.flags)} if entry.flags else {}, value).expect_ok()
         else:  # compat: Consul writes another key, or none
-            operation = {"Verb": "set", "Key": key, "Flags": entry.flags, "Value": base64.b64encode(value).decode()}
-            api.put("/v1/txn", body=json.dumps([{"KV": operation}]).encode()).expect_ok()
+            api.put("/v1/txn", body=import_preview.transaction(key, entry.flags, value)).expect_ok()
     except APIError as error:
         return f"Error! Failed writing data for key {key}: {error}"
     return ""
@@ -383,7 +398,7 @@ IMPORT = Command(
     "Writes a tree that `kv export` printed. DATA is literal, @ and a file name, or - for standard input.",
     run_import,
     (
-        Flag("dry-run", "bool", "Write nothing; show what would change, as a diff."),
+        Flag("dry-run", "bool", "Write nothing; show what would change, as a diff, and fail where the import would."),
         Flag("prefix", "string", "Write below this key."),
     ),
     groups="CSN",
