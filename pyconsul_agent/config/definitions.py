@@ -10,7 +10,7 @@ from pyconsul_agent.errors import one_line
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, CheckType, check_problem, runs_code
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of
-from pyconsul_agent.wire.expectations import expectation_problem
+from pyconsul_agent.wire.expectations import new_expectation_problem
 from pyconsul_agent.wire.go.mapstructure import Decoded, alone, decode_file, kind_of
 
 T = TypeVar("T")
@@ -101,14 +101,14 @@ def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefini
                 text = WORDS[fault.about].format(name=service.name, text=one_line(fault.text))
                 yield f"services[{number}]: {text}"
         sidecar = service.connect and service.connect.sidecar_service
-        for problem in map(expectation_problem, (*checks_of(service), *(checks_of(sidecar) if sidecar else ()))):
+        for problem in map(new_expectation_problem, (*checks_of(service), *(checks_of(sidecar) if sidecar else ()))):
             if problem:
                 yield f"services[{number}]: {WORDS['check'].format(name=service.name, text=problem)}"
     for number, check in enumerate(checks):
         name = check.check_id or check.name
         if not name:
             yield f"checks[{number}]: Failed to register check '': CheckID missing"
-        elif problem := check_problem(check) or expectation_problem(check):
+        elif problem := check_problem(check) or new_expectation_problem(check):
             yield f"checks[{number}]: Failed to register check '{name}': Check is not valid: {problem}"
 
 

@@ -11,10 +11,15 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.structs.checks import CheckType, Expectation, kinds_of
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
+from pyconsul_agent.wire.go.regexp import STEPS_PER_SEARCH, BadRegexp, Budget, compile_regexp
 
 BODY_BYTES_MAX = 256 * 1024
 """So much of a body is searched; a longer one is not read as JSON."""
+WIDTH_MAX = 256
+"""Of `Expect.Body`: the steps that a search may take for each byte."""
+STEPS_MAX = STEPS_PER_SEARCH + WIDTH_MAX * 3 * (BODY_BYTES_MAX + 1)
+"""Enough for any body: a byte of it becomes at most three of UTF-8."""
+REDIRECTS = (301, 302, 303, 307, 308)
 STATUSES_MAX = 64
 PATHS_MAX = 32
 PATH_CHARACTERS_MAX = 256
@@ -34,6 +39,11 @@ def expectation_problem(check: CheckType) -> str:
     return _problem(check.expect, is_http=[kind.name for kind in kinds_of(check)][:1] == ["http"], method=check.method)
 
 
+def new_expectation_problem(check: CheckType) -> str:
+    """The same for a check that is not a stored one."""
+    return expectation_problem(check) or cost_problem(check.expect)
+
+
 def catalog_expectation_problem(check: HealthCheck) -> str:
     """The same for a check in the catalog."""
     definition = check.definition
@@ -41,6 +51,19 @@ def catalog_expectation_problem(check: HealthCheck) -> str:
         return ""
     problem = _problem(definition.expect, is_http=bool(definition.http), method=definition.method)
     return problem and f"Invalid check {_shown(check.check_id or check.name)}: {problem}"
+
+
+def cost_problem(expect: Expectation | None) -> str:
+    """Why a valid expectation is not taken anew: a large body would fail it for the cost of the search.
+
+    One that an earlier release has stored still runs, since without it its service would have no check.
+    """
+    if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= WIDTH_MAX:
+        return ""
+    return (
+        f"Expect.Body: too costly for a body of {BODY_BYTES_MAX // 1024} KiB, with {width} steps a byte where "
+        f"{WIDTH_MAX} are allowed; use * or + for long counted repeats"
+    )
 
 
 def _problem(expect: Expectation, *, is_http: bool, method: str) -> str:
@@ -76,9 +99,13 @@ def _is_scalar(value: Any) -> bool:
 # --- answers -------------------------------------------------------------------------------------------------------
 
 
-def status_failure(wanted: Sequence[int], status: int) -> str:
-    """One line for a status code that is not wanted, else nothing."""
-    return "" if status in wanted else f"Expect.Status: wanted {' or '.join(map(str, wanted))}, got {status}"
+def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False) -> str:
+    """One line for a status code that is not wanted, else nothing. `follows`: the check follows redirects."""
+    if status in wanted:
+        return ""
+    is_hidden = follows and any(code in REDIRECTS for code in wanted)
+    hint = "; redirects are followed unless the check has disable_redirects" if is_hidden else ""
+    return f"Expect.Status: wanted {' or '.join(map(str, wanted))}, got {status}{hint}"
 
 
 def body_failures(expect: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
@@ -88,8 +115,10 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
     if expect.body:
         size = f"the first {len(start)} of {total}" if is_cut else total
         try:
+            regexp = compile_regexp(expect.body)
+            budget = Budget(STEPS_MAX) if regexp.width <= WIDTH_MAX else Budget()
             # The mark keeps `$` from taking the cut for the end.
-            if not compile_regexp(expect.body).matches(text + "\ufffd" if is_cut else text):
+            if not regexp.matches(text + "\ufffd" if is_cut else text, budget):
                 failures.append(f"Expect.Body: wanted a match of {_shown(expect.body)}, got none in {size} bytes")
         except BadRegexp as error:
             failures.append(f"Expect.Body: got {size} bytes: {error}")

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING, http_status
 from pyconsul_agent.agent.outgoing.answer import Head, Tail
 from pyconsul_agent.agent.outgoing.client import Answer, Client
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.env.base import Blocking
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType, Expectation
@@ -14,6 +17,8 @@ from pyconsul_agent.wire import expectations
 from pyconsul_agent.wire.redaction import redacted_url
 
 DEFAULT_HEADERS = (("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*"))
+SEARCHED_INLINE_BYTES_MAX = 16 * 1024
+"""A longer body is searched on a thread: at the worst that takes seconds."""
 
 
 class _Ends:
@@ -30,10 +35,10 @@ class _Ends:
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
     """Of the kind `http`."""
-    return http_probe(check, tools.http, output_bytes_max=output_bytes_max)
+    return http_probe(check, tools.http, output_bytes_max=output_bytes_max, blocking=tools.blocking)
 
 
-def http_probe(check: CheckType, client: Client, *, output_bytes_max: int) -> Probe:
+def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, blocking: Blocking | None = None) -> Probe:
     """Ask; the output ends with the end of the body, as far as there is one."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     request = request_of(check)
@@ -47,17 +52,19 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int) -> Pr
             answer = await client.ask(request, body, timeout_s=timeout_s)
         except NetError as error:
             return Result(CRITICAL, str(error))
-        status, failures = _judged(expect, answer, body.start)
+        judge = partial(_judged, expect, answer, body.start, follows=request.follows)
+        is_long = expect.body and body.start.total > SEARCHED_INLINE_BYTES_MAX
+        status, failures = await blocking(judge) if blocking and is_long else judge()
         said = f"{answer.status_text} Output: {body.end.data.decode('utf-8', 'replace')}"
         return Result(status, "\n".join([*failures, f"HTTP {request.method} {shown}: {said}"]))
 
     return probe
 
 
-def _judged(expect: Expectation, answer: Answer, body: Head) -> tuple[str, list[str]]:
+def _judged(expect: Expectation, answer: Answer, body: Head, *, follows: bool) -> tuple[str, list[str]]:
     """The check's status, and the expectations that failed. The body counts only where the status code passes."""
     if expect.status:
-        if failure := expectations.status_failure(expect.status, answer.status):
+        if failure := expectations.status_failure(expect.status, answer.status, follows=follows):
             return CRITICAL, [failure]
     elif (status := http_status(answer.status)) != PASSING:
         return status, []

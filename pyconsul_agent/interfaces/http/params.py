@@ -21,7 +21,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
 )
 from pyconsul_agent.version import REFERENCE, Presented, Server, VersionGate
-from pyconsul_agent.wire.expectations import catalog_expectation_problem
+from pyconsul_agent.wire.expectations import catalog_expectation_problem, cost_problem
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
 
 FILTERED = "X-Consul-Results-Filtered-By-Acls"
@@ -110,7 +110,7 @@ def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: st
     for check in checks:
         if check is None or check.definition.expect is None:
             continue
-        if problem := catalog_expectation_problem(check):
+        if problem := catalog_expectation_problem(check) or cost_problem(check.definition.expect):
             raise HTTPError(400, problem)
         if datacenter != defaults.datacenter:  # its servers may be Consul's, which pass over the field
             raise HTTPError(400, f"Expect is not sent to another datacenter: ask an agent of {datacenter}")

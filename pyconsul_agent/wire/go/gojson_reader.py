@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from pyconsul_agent import patterns
 from pyconsul_agent.structs.base import Duration, GoTime
 from pyconsul_agent.structs.catalog import ServiceConnect
-from pyconsul_agent.structs.checks import WITHOUT_MEANING, CheckType
+from pyconsul_agent.structs.checks import WITHOUT_MEANING, CheckType, Expectation
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.wire.go.gotypes import from_base64, parse_duration, parse_time, quote
 
@@ -290,11 +290,21 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
         go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
         if convert is _duration and issubclass(form, CheckType):
             convert = _check_duration
+        elif form is Expectation and field.name == "status":
+            convert = partial(_status_codes, convert)
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
                 found.setdefault(name, _Field(field.name, go_name, convert, is_snake=True))
         found[go_name.lower()] = _Field(field.name, go_name, convert, is_snake=False)
     return found
+
+
+def _status_codes(convert: Convert, value: Any, path: str) -> Any:
+    """`Expect.Status`: one code stands for a list of one."""
+    try:
+        return convert(value if isinstance(value, list) else [value], path)
+    except ValueError:
+        raise ValueError("Expect.Status takes a status code or a list of them, such as [200, 401]") from None
 
 
 def _struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:

@@ -11,7 +11,7 @@ from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.checks import CheckType, Expectation
-from pyconsul_agent.wire.expectations import BODY_BYTES_MAX, expectation_problem
+from pyconsul_agent.wire.expectations import BODY_BYTES_MAX, WIDTH_MAX, expectation_problem, new_expectation_problem
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.support.checks import WebServer, outcome
 from tests.support.docker_engine import container
@@ -45,6 +45,25 @@ def test_listed_status_codes_pass_and_no_others():
     assert judged({"Status": [200, 401]}, status=401) == ("passing",)
     assert judged({"Status": [200, 401]}, status=204) == ("critical", "Expect.Status: wanted 200 or 401, got 204")
     assert judged({"Status": [200]}, status=429) == ("critical", "Expect.Status: wanted 200, got 429")
+
+
+def test_one_status_code_stands_for_a_list_and_anything_else_is_refused_in_plain_words():
+    assert judged({"Status": 401}, status=401) == ("passing",)
+    with pytest.raises(ValueError, match="takes a status code or a list"):
+        decode(Expectation, {"Status": "2xx"})
+
+
+def test_a_wanted_redirect_that_was_followed_is_explained():
+    assert judged({"Status": [302]})[1].endswith("redirects are followed unless the check has disable_redirects")
+
+
+def test_the_costliest_expression_that_is_taken_passes_on_the_longest_body():
+    def problem(count):
+        return new_expectation_problem(CheckType(http=URL, expect=Expectation(body=f"<[^<]{{1,{count}}}")))
+
+    most = max(count for count in range(WIDTH_MAX - 8, WIDTH_MAX + 1) if not problem(count))
+    assert "too costly" in problem(most + 1)
+    assert judged({"Body": f"<[^<]{{1,{most}}}"}, b"<b" + b"\xff" * BODY_BYTES_MAX) == ("passing",)
 
 
 def test_without_a_list_the_status_code_counts_as_usual():
