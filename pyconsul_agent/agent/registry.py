@@ -15,6 +15,7 @@ from pyconsul_agent.agent.checks.kept import FIRST_RUN_S, KeptStatuses, digest
 from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.runners import (
     Result,
+    SetAside,
     Tools,
     TTLTimer,
     alias_result,
@@ -23,6 +24,7 @@ from pyconsul_agent.agent.checks.runners import (
     run_alias,
     run_probe,
 )
+from pyconsul_agent.agent.checks.status import is_first_reason
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
 from pyconsul_agent.agent.rollback import Journal, Rollbacks
@@ -44,7 +46,7 @@ from pyconsul_agent.structs.checks import (
     type_of,
 )
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.wire.expectations import expectation_problem
+from pyconsul_agent.wire.expectations import expectation_problem, new_expectation_problem
 
 NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE = "_service_maintenance:"
@@ -110,6 +112,7 @@ class Registry:
         self._log = log
         self._definitions: dict[str, CheckType] = {}
         self._runners: dict[str, asyncio.Task[None]] = {}
+        self._set_aside = SetAside()
         self._deferrals: dict[str, asyncio.TimerHandle] = {}
         self._ttl: dict[str, TTLTimer] = {}
         self._alias_changed: dict[str, asyncio.Event] = {}
@@ -143,6 +146,7 @@ class Registry:
             await self.kept.write()
         for identity in list(self._runners):
             self._stop_runner(identity)
+        self._set_aside.cancel()
         for handle in self._deferrals.values():
             handle.cancel()
         self._deferrals.clear()
@@ -208,7 +212,8 @@ class Registry:
             self._note_check(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
         if replace_checks:
-            for identity in present.keys() - {check.check_id for check in wanted}:
+            # compat: Consul also ends the service's maintenance, which is the operator's.
+            for identity in present.keys() - {SERVICE_MAINTENANCE + service.id, *(each.check_id for each in wanted)}:
                 self._note_check(identity)
                 self.remove_check(identity)
         if sidecar is not None:
@@ -269,9 +274,9 @@ class Registry:
         self._note_check(row.check_id)
         self._put_check(row, check, token, from_config=from_config, persist=True)
 
-    def _admit(self, check: CheckType, from_config: bool) -> None:
+    def _admit(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Refuse what may not run here."""
-        if problem := check_problem(check) or expectation_problem(check):
+        if problem := check_problem(check) or (expectation_problem if is_stored else new_expectation_problem)(check):
             raise ValueError(f"Invalid check: {problem}")
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")
@@ -285,7 +290,8 @@ class Registry:
         self, row: HealthCheck, check: CheckType | None, token: str, *, from_config: bool, persist: bool
     ) -> None:
         identity = row.check_id
-        self._stop_runner(identity)
+        self._stop_runner(identity, may_return=True)
+        running = self._set_aside.take(identity, lambda: digest(check, row) if check else "")
         saved = None
         if check is not None and check.ttl > 0:
             now_unix = self._tools.clock.wall_ns() // 1_000_000_000
@@ -303,7 +309,10 @@ class Registry:
                 self._log.warn("check has interval below minimum", check=identity, minimum_interval="1s")
             self._definitions[identity] = check
             self.exposed.refresh(row.service_id)
-            self._start_runner(identity, replace(check, check_id=identity), token, saved)
+            if running is not None:
+                self._runners[identity] = running
+            else:
+                self._start_runner(identity, replace(check, check_id=identity), token, saved)
 
     def remove_check(self, identity: str) -> bool:
         """Remove a check; False if there is none."""
@@ -395,7 +404,7 @@ class Registry:
         checks = {identity: entry for identity, entry in checks.items() if not self.kept.is_unconfirmed(identity)}
         before = Before(services, checks, {identity: timer.last_output for identity, timer in self._ttl.items()})
         for identity in list(self._runners):
-            self._stop_runner(identity)
+            self._stop_runner(identity, may_return=True)
         for identity in self.state.live_services():
             self.state.remove_service(identity)
         for identity in self.state.live_checks():
@@ -404,6 +413,7 @@ class Registry:
 
     def carry_over(self, before: Before) -> None:
         """Give checks that are here again the status and output that they had; what is as it was needs no sync."""
+        self._set_aside.cancel()
         self.state.carry_over(before.services, before.checks)
         for identity, text in before.said.items():
             if (timer := self._ttl.get(identity)) is not None:
@@ -438,7 +448,7 @@ class Registry:
             row = check.check if check.definition is None else replace(check.check, status="critical", output="")
             try:
                 if check.definition is not None:
-                    self._admit(check.definition, from_config=check.source == LOCAL)
+                    self._admit(check.definition, from_config=check.source == LOCAL, is_stored=True)
                 self._put_check(row, check.definition, check.token, from_config=False, persist=False)
             except ValueError as error:
                 self._log.warn("Failed to restore check", check=identity, error=str(error))
@@ -500,8 +510,17 @@ class Registry:
             if check is not None and check.alias_service == service_id:
                 changed.set()
 
-    def _stop_runner(self, identity: str) -> None:
-        self._definitions.pop(identity, None)
+    def _stop_runner(self, identity: str, *, may_return: bool = False) -> None:
+        check, row = self._definitions.pop(identity, None), self.state.check(identity)
+        if (
+            may_return
+            and check
+            and row
+            and check.interval > 0
+            and kinds_of(check)[0] is not ALIAS
+            and identity in self._runners
+        ):
+            self._set_aside.put(identity, digest(check, row), self._runners.pop(identity))
         self._ttl.pop(identity, None)
         self._alias_changed.pop(identity, None)
         if (handle := self._deferrals.pop(identity, None)) is not None:
@@ -511,6 +530,8 @@ class Registry:
 
     def _report(self, identity: str, status: str, output: str) -> None:
         defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
+        if (row := self.state.check(identity)) is not None and identity not in self._ttl:
+            defer = defer and not is_first_reason(status, row.output, output)  # compat: Consul lets it wait too
         self.kept.confirm(identity)
         now = self._tools.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=defer):

@@ -2,59 +2,24 @@
 
 import asyncio
 import os
-from collections import defaultdict
 from dataclasses import replace
 from itertools import combinations
 
 import pytest
 
-from pyconsul_agent.env.base import peer_of, serve_streams
 from pyconsul_agent.server.endpoints import txn
-from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.state import health
 from pyconsul_agent.version import VersionGate
 from tests.sim.single import register, send
 from tests.sim.test_cluster import run_example
 from tests.support.acl_cluster import rule, simulate
+from tests.support.check_target import TARGET, Target
 
-TARGET = "10.9.0.1"
 CHECKS = int(os.environ.get("EXTERNAL_CHECKS", "48"))
 """For the takeover; the long form has 1,000."""
 ON = {"external_checks": {"enabled": True}}
 EXTERNAL = {"external-node": "true"}
 ALL_RIGHTS = "".join(rule(f"{kind}_prefix", "", "write") for kind in ("key", "session", "node", "service"))
-
-
-class Target:
-    """A web server that notes when each path was asked for, and by whom."""
-
-    def __init__(self, world):
-        self.world = world
-        self.status, self.counts = 200, False
-        self.asked = defaultdict(list)
-        self.before_answer = None
-
-    async def __aenter__(self):
-        self._listener = await serve_streams(make_env(self.world, self.world.host(TARGET)).net, self._serve, TARGET, 80)
-        return self
-
-    async def __aexit__(self, *_):
-        await self._listener.close()
-
-    async def _serve(self, reader, writer):
-        try:
-            path = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode()
-            self.asked[path].append((self.world.loop.time(), peer_of(writer)[0]))
-            if self.before_answer is not None:
-                await self.before_answer()
-            writer.write(b"HTTP/1.1 %d X\r\n\r\n%d" % (self.status, len(self.asked[path]) if self.counts else 0))
-        except (OSError, EOFError):
-            return  # the agent was killed
-        finally:
-            writer.close()
-
-    def askers(self, since):
-        return {ip for requests in self.asked.values() for when, ip in requests if when > since}
 
 
 def http(name, interval="5s", **more):

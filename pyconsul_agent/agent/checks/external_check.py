@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pyconsul_agent.agent.checks.runners import Result
-from pyconsul_agent.agent.checks.status import CRITICAL
+from pyconsul_agent.agent.checks.status import CRITICAL, is_first_reason
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
@@ -101,9 +101,10 @@ class SharedCheck:
             return ()
         limit_s, since = seconds(row.definition.deregister_critical_service_after), self.critical_since
         is_reaped = bool(row.service_id) and since is not None and 0 < limit_s <= now - since
-        is_news = result.status != row.status or (
-            result.output != row.output and (now >= self.output_due or not has_result(row))
+        is_due = (
+            now >= self.output_due or not has_result(row) or is_first_reason(result.status, row.output, result.output)
         )
+        is_news = result.status != row.status or (result.output != row.output and is_due)
         if not (is_reaped or is_news or self.is_refused):
             return ()
         update = TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=result.status, output=result.output)))

@@ -112,6 +112,35 @@ async def run_probe(
         await sleep(interval_s)
 
 
+class SetAside:
+    """Probes whose checks are being registered or loaded again, within one turn of the loop.
+
+    One whose definition comes back unchanged runs on, with its counts, its schedule and the run that is under way.
+    compat: Consul starts it anew, so that its first failure counts at once.
+    """
+
+    def __init__(self) -> None:
+        self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
+
+    def put(self, identity: str, definition: str, task: asyncio.Task[None]) -> None:
+        """`definition` is a digest."""
+        self._tasks[identity] = definition, task
+
+    def take(self, identity: str, definition: Callable[[], str]) -> asyncio.Task[None] | None:
+        """The task of a check, if it was set aside with this definition; with another it is cancelled."""
+        if (found := self._tasks.pop(identity, None)) is None:
+            return None
+        if found[0] == definition() and not found[1].done():
+            return found[1]
+        found[1].cancel()
+        return None
+
+    def cancel(self) -> None:
+        """End those that were not taken."""
+        while self._tasks:
+            self._tasks.popitem()[1][1].cancel()
+
+
 def output_limit(check: CheckType, agent_limit: int) -> int:
     """The agent's limit, lowered by the check's own."""
     return min(check.output_max_size, agent_limit) if check.output_max_size > 0 else agent_limit

@@ -41,6 +41,12 @@ class Thresholds:
         return WARNING if self._failures >= self._warning_before > 0 else ""
 
 
+def is_first_reason(status: str, before: str, output: str) -> bool:
+    """Whether an output that comes without a new status must not wait: it says why, and the one `before` did not."""
+    is_expectation = output.startswith("Expect.") and not before.startswith("Expect.")
+    return status != PASSING and (not before or is_expectation)
+
+
 def cut_head(output: str, bytes_max: int) -> str:
     """A TTL check's note: its first bytes, with a mark where it was cut."""
     data = output.encode("utf-8", "surrogateescape")
