@@ -17,7 +17,7 @@ def imported():
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "default": ROOT}}
     with Agent(acl=acl, limits={"kv_max_value_size": 1000, "txn_max_req_len": 1000}) as agent:
         policy = agent.client.acl.create_policy("app", RULES)
-        token = agent.client.acl.create_token(policies=[policy.name]).secret_id
+        token = agent.client.acl.create_token(policies=[policy.name]).secret
         yield lambda *words: replay(
             {"argv": ["consul", "kv", "import", f"-token={token}", *words], "env": {}}, str(agent.http)
         )
