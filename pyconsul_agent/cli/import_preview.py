@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Iterator, Sequence
 
 from pyconsul_agent.cli.http_api import API
+from pyconsul_agent.version import of_release
 
 QUESTIONS_MAX = 64
 """In one request for authorizations."""
-BYTES_USUAL = 512 * 1024
-"""The default of both limits."""
+VALUE_BYTES_USUAL = 512 * 1024
+
+Sizes = Sequence[tuple[str, int]]
+"""Keys with a number of bytes."""
 
 
 def transaction(key: str, flags: int, value: bytes) -> bytes:
@@ -20,21 +24,26 @@ def transaction(key: str, flags: int, value: bytes) -> bytes:
     return json.dumps([{"KV": operation}]).encode()
 
 
-def too_large(
-    api: API, values: Sequence[tuple[str, int]], requests: Sequence[tuple[str, int]]
-) -> Iterator[tuple[str, str]]:
-    """The keys beyond a limit, with the reason. Given are the bytes of values, and of transactions. Raises APIError."""
+def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
+    """The keys beyond a limit, with the reason. Raises APIError."""
     answer = api.get("/v1/agent/self")
-    shown: Mapping[str, int] = answer.json().get("DebugConfig") or {} if answer.status == 200 else {}
-    for name, member, what, sizes in (
-        ("kv_max_value_size", "KVMaxValueSize", "value", values),
-        ("txn_max_req_len", "TxnMaxReqLen", "transaction", requests),
-    ):
-        most = shown.get(member) or BYTES_USUAL
-        doubt = "" if member in shown else " by default (reading the agent's own takes agent:read)"
-        for key, size in sizes:
+    shown = (answer.json().get("DebugConfig") or {}) if answer.status == 200 else {}
+    most = shown.get("KVMaxValueSize") or VALUE_BYTES_USUAL
+    doubt = "" if shown else " by default (reading the agent's own takes agent:read)"
+    for key, size in values:
+        if size > most:
+            yield key, f"its value has {size} bytes, and limits.kv_max_value_size is {most}{doubt}"
+    if shown and _is_strict(shown.get("Version") or ""):
+        most = max(most, shown.get("TxnMaxReqLen") or 0)
+        for key, size in transactions:
             if size > most:
-                yield key, f"its {what} has {size} bytes, and limits.{name} is {most}{doubt}"
+                yield key, f"its transaction has {size} bytes, and limits.txn_max_req_len is {most}"
+
+
+def _is_strict(version: str) -> bool:
+    """Whether an agent of this version leaves a transaction no room for the base64 of the largest value."""
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    return found is not None and of_release((int(found[1]), int(found[2]), int(found[3]))).strict_txn_size
 
 
 def forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
