@@ -18,6 +18,7 @@ from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.joins import cloud_warnings, missing_servers
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
 from pyconsul_agent.app.unsupported import without_effect
+from pyconsul_agent.config.definitions import port_problem
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.base import Env, Files
@@ -35,6 +36,8 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
         understood(options.watches, environ)
         dns_config(options, OwnTokens())
         socket_owner(options)
+        if problem := port_problem(options.services, (options.ports.sidecar_min_port, options.ports.sidecar_max_port)):
+            raise ConfigError(problem)
         cloud_warnings(options)
         if options.enable_syslog and options.syslog_facility.upper() not in FACILITIES:
             raise ConfigError(f"syslog_facility: invalid syslog facility: {options.syslog_facility}")

@@ -9,7 +9,8 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent.errors import one_line
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, CheckType, check_problem, runs_code
-from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of
+from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of, service_of
+from pyconsul_agent.structs.sidecars import NoSidecarPort, free_port
 from pyconsul_agent.wire.expectations import new_expectation_problem
 from pyconsul_agent.wire.go.mapstructure import Decoded, alone, decode_file, kind_of
 
@@ -112,12 +113,28 @@ def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefini
             yield f"checks[{number}]: Failed to register check '{name}': Check is not valid: {problem}"
 
 
+def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
+    return [each.connect.sidecar_service for each in services if each.connect and each.connect.sidecar_service]
+
+
+def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str:
+    """Why a sidecar would get none of these ports, even at an agent that has no other services."""
+    taken = {service_of(each).port for each in (*services, *_sidecars(services))}
+    for number, service in enumerate(services):
+        if not all(sidecar.port for sidecar in _sidecars([service])):
+            try:
+                taken.add(free_port(service_of(service), taken, ports))
+            except NoSidecarPort as error:
+                return f"services[{number}]: {error}"
+    return ""
+
+
 def doubts(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool) -> Iterator[str]:
     """Why an agent might not start with these definitions, though flags or what it has registered may help."""
     known = {identity for service in services for identity in ids_of(service)}
     for check in checks:
         if check.service_id and check.service_id not in known:
             yield f"check '{check.check_id or check.name}': no file defines the service \"{check.service_id}\""
-    defined = [*checks, *(check for service in services for check in checks_of(service))]
+    defined = [*checks, *(check for service in (*services, *_sidecars(services)) for check in checks_of(service))]
     if not scripts and any(map(runs_code, defined)):
         yield LOCAL_SCRIPTS_OFF

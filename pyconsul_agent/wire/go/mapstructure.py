@@ -19,7 +19,7 @@ from functools import cache
 from typing import Any, NamedTuple, TypeVar, cast
 
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
-from pyconsul_agent.structs.checks import WITHOUT_MEANING_IN_FILES, CheckType
+from pyconsul_agent.structs.checks import WITHOUT_MEANING_IN_FILES, CheckType, Expectation
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_time
 
 T = TypeVar("T")
@@ -167,6 +167,8 @@ class _Decoder:
             if found is None or found.attribute in known:
                 self._outcome.unused.append(f"{path}.{key}".lstrip("."))
             elif item is not None:
+                if form is Expectation and found.attribute == "status":
+                    item = _weak_list(item, where)  # one code stands for a list of one
                 try:
                     known[found.attribute] = self.convert(found.hint, item, where, depth + 1)
                 except _Problems as error:

@@ -42,6 +42,22 @@ def test_servers_that_a_flag_may_name_are_only_a_warning(validate):
     assert (code, "auto_encrypt.tls needs retry_join or -retry-join" in said) == (0, True)
 
 
+def test_sidecars_that_a_start_would_refuse_are_named(validate):
+    def services(*sidecars):
+        return [{"name": f"s{n}", "port": 80, "connect": {"sidecar_service": each}} for n, each in enumerate(sidecars)]
+
+    ports = {"sidecar_min_port": 21000, "sidecar_max_port": 21000}
+    assert validate({"ports": ports, "services": services({}, {"port": 9})}) == (0, "")
+    code, said = validate({"ports": ports, "services": services({}, {})})
+    assert code == 1 and "none left in the configured range" in said
+    assert "Scripts are disabled" in validate({"services": services({"check": {"args": ["x"], "interval": "1s"}})})[1]
+
+
+def test_an_expected_status_may_be_one_code(validate):
+    check = {"name": "c", "http": "http://10.0.0.1/", "interval": "1s", "expect": {"status": 200}}
+    assert validate({"check": check, "service": {"name": "web", "check": check}}) == (0, "")
+
+
 def test_an_option_without_effect_is_named(validate):
     assert validate({"protocol": 3}) == (0, "protocol is set, but has no effect in this version\n")
 
