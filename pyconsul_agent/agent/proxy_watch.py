@@ -26,6 +26,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.xds import ingress
 from pyconsul_agent.xds.clusters import PREPARED_QUERY
 from pyconsul_agent.xds.outbound import query_chain, upstream_id
@@ -167,11 +168,11 @@ class ProxyWatch:
         if defaults is None or reply is None or instances is None or found is None:
             return None
         if required := [each.name for each in defaults.envoy_extensions or () if each.required]:
-            raise ValueError(f"the required Envoy extension {required[0]} is not supported by this agent")
+            raise ValueError(f"the required {Unsupported.EXTENSION.refusal(required[0])}")
         for each in defaults.envoy_extensions or ():
-            self._problems.append(f"service {name}: Envoy extension {each.name} is not supported by this agent")
+            self._problems.append(f"service {name}: {Unsupported.EXTENSION.refusal(each.name)}")
         if defaults.destination is not None and defaults.destination.addresses:
-            raise ValueError("a Destination needs transparent mode, which is not supported by this agent")
+            raise ValueError(Unsupported.DESTINATION.refusal())
         return replace(found, external=ExternalService(link, resolver, instances))
 
     def _links(self, gateway: NodeService) -> list[GatewayService] | None:
@@ -214,7 +215,7 @@ class ProxyWatch:
         if upstream.centrally_configured:
             return None
         if upstream.destination_peer:
-            raise ValueError("cluster peering is not supported by this agent")
+            raise ValueError(Unsupported.PEER_UPSTREAM.refusal())
         if upstream.destination_type == PREPARED_QUERY:
             return self._query(upstream, trust_domain)
         settings = Settings(upstream.config)

@@ -17,8 +17,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
-from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
+from pyconsul_agent.structs.unsupported import SERVED_PROXIES, Unsupported
 from pyconsul_agent.telemetry.sparing import OnceLog
 from pyconsul_agent.version import ENVOY_VERSION_MIN
 from pyconsul_agent.wire.grpc import STATUS_TEXT_MAX, GRPCError, Status, encode_message
@@ -86,8 +86,8 @@ class Discovery:
             raise GRPCError(Status.PERMISSION_DENIED, "permission denied")
         if not service.kind:
             raise GRPCError(Status.INVALID_ARGUMENT, f'service "{proxy_id}" is not a proxy')
-        if service.kind not in (CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY):
-            raise GRPCError(Status.UNIMPLEMENTED, f"{service.kind} is not supported by this agent")
+        if service.kind not in SERVED_PROXIES:
+            raise GRPCError(Status.UNIMPLEMENTED, Unsupported.GATEWAY_KIND.refusal(service.kind))
         return service
 
     async def wait(self, proxy_id: str, token: str, wait: Awaitable[object]) -> None:
@@ -109,8 +109,7 @@ def _check_node(request: DeltaRequest) -> None:
     if not request.node.id:
         raise GRPCError(Status.INVALID_ARGUMENT, "node.id must be the service ID of the proxy")
     if request.node.version is not None and request.node.version < ENVOY_VERSION_MIN:
-        text = "Envoy {}.{} is too old: this agent needs {}.{} or later"
-        raise GRPCError(Status.INVALID_ARGUMENT, text.format(*request.node.version, *ENVOY_VERSION_MIN))
+        raise GRPCError(Status.INVALID_ARGUMENT, Unsupported.OLD_ENVOY.refusal("{}.{}".format(*request.node.version)))
 
 
 class _Stream:

@@ -14,6 +14,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.structs.prepared_query import PreparedQuery
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 NAME_PREFIX_MATCH = "name_prefix_match"
@@ -103,7 +104,7 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
         out.append(text[at:start])
         found = _EXPRESSION.match(text, start + 2)
         if found is None:
-            raise BadTemplate("the expression is malformed, or of a kind that is not supported")
+            raise BadTemplate(Unsupported.TEMPLATE.refusal())
         out.append(_value(found, variables, groups))
         left -= len(out[-1])
         if left < 0:

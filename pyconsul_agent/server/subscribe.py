@@ -23,6 +23,7 @@ from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooMan
 from pyconsul_agent.state.rights import basis_of
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.subscribe import (
     CLOSED,
@@ -97,7 +98,7 @@ class Subscriptions:
             return rights.service_read(request.key) and has_service(self._store.tables, request.peer_name, request.key)
 
         if is_imported():
-            raise GRPCError(Status.INVALID_ARGUMENT, "cluster peering is not supported by this server")
+            raise GRPCError(Status.INVALID_ARGUMENT, Unsupported.PEER_QUERY.refusal())
         await _send_all([encode_new_snapshot()] * bool(request.index) + [encode_end_of_snapshot(1)], send)
         while not is_imported():
             await sleep(PEER_POLL_S)

@@ -1,58 +1,144 @@
-"""What in a state of Consul would stop working under our agents, for `migrate check`."""
+"""What in a state of Consul would stop working under our agents, for `migrate check`: the finders of `Unsupported`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import ipaddress
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
+from typing import Any
 
 from pyconsul_agent.state import losses
-from pyconsul_agent.state.store import Store, Tables
-from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceDefinition
+from pyconsul_agent.state.store import Store, Tables, is_template
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs import unsupported
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, MeshGatewayConfig, ServiceDefinition
 from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
-from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of, name_of
+from pyconsul_agent.structs.connect_ca import CAConfiguration
+from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
 
-CA_PROVIDERS = ("consul", "vault")
-AUTH_METHODS = ("jwt", "kubernetes")
-UNSERVED_KINDS = ("mesh-gateway", "api-gateway")
-TRANSPARENT = "transparent proxies: only agents of Consul configure them"
-PEER_UPSTREAMS = "upstreams at a cluster peer: they have no endpoints"
+RIGHTS = (
+    "Tokens need more for some writes: session:write for a prepared query without a name, node:write for registering a "
+    "node alone, service:read for a local alias check, service:write on a proxy's DestinationServiceID, and mesh:write "
+    "for new Envoy JSON or extensions in service-defaults."
+)
 
 
 def obstacles(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
     """Each thing that stops working, with the names of the rows, or of the services in files, that it concerns."""
+    tables = store.tables
     found: dict[str, dict[str, None]] = {line: {} for line in losses.of_records(store)}
-    for what, name in chain(_of_rows(store.tables), *map(_of_definition, defined)):
-        found.setdefault(what, {})[name] = None
+    for entry in tables.config_entries.scan():
+        for line in unserved(entry):
+            found.setdefault(line, {})[_name(entry)] = None
+    for row, name in chain(_of_rows(tables), *map(_of_definition, defined)):
+        if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
+            found.setdefault(row.effect, {})[name] = None
     return {what: list(names) for what, names in found.items()}
 
 
-def _of_rows(tables: Tables) -> Iterator[tuple[str, str]]:
+def unknowns(store: Store) -> list[str]:
+    """What may stop working, though the state does not show whether it will."""
+    tables = store.tables
+    is_possible = {
+        Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),
+        Unsupported.TEMPLATE.effect: any(map(is_template, tables.prepared_queries.scan())),
+        RIGHTS: len(tables.acl_tokens) > 0,
+    }
+    return [line for line, applies in is_possible.items() if applies]
+
+
+def _name(entry: ConfigEntry) -> str:
+    return f"{kind_of(entry)}/{name_of(entry)}"
+
+
+def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
+    instances = tables.services.scan()
+    has_gateways = any(each.service.kind == "mesh-gateway" for each in instances)
     for entry in tables.config_entries.scan():
-        name = f"{kind_of(entry)}/{name_of(entry)}"
-        yield from ((what, name) for what in unserved(entry))
-        if isinstance(entry, ProxyConfigEntry | ServiceConfigEntry) and entry.mode == "transparent":
-            yield TRANSPARENT, name
-    for row in tables.services.scan():
-        yield from ((what, row.service.service) for what in _of_instance(row.service.kind, row.service.proxy))
+        yield from ((row, _name(entry)) for row in _of_entry(entry, has_gateways))
+    for each in instances:
+        service, node = each.service, tables.nodes.get(fold(each.node))
+        address = service.address or (node.address if node else "")
+        yield from ((row, service.service) for row in _of_instance(service.kind, service.proxy, address))
     for config in tables.ca_config.scan():
-        if config.provider not in CA_PROVIDERS:
-            yield "the provider of Connect's CA: no certificate is signed", config.provider
+        yield from _of_ca(config)
     for method in tables.acl_auth_methods.scan():
-        if method.type not in AUTH_METHODS:
-            yield f"auth methods of type {method.type}: logins are refused", method.name
+        if method.type not in unsupported.AUTH_METHODS:
+            yield Unsupported.AUTH_METHOD, method.name
+    for query in tables.prepared_queries.scan():
+        if any(target.peer for target in query.service.failover.targets or ()):
+            yield Unsupported.PEER_QUERY, query.name or query.service.service  # its ID is a secret
 
 
-def _of_definition(service: ServiceDefinition) -> Iterator[tuple[str, str]]:
-    for each in (service, service.connect.sidecar_service if service.connect else None):
-        if each is not None:
-            yield from ((what, service.name) for what in _of_instance(each.kind, each.proxy or ConnectProxyConfig()))
+def _of_entry(entry: ConfigEntry, has_gateways: bool) -> Iterator[Unsupported]:
+    if not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
+        return
+    if entry.mode == "transparent":
+        yield Unsupported.TRANSPARENT
+    if has_gateways and _uses_gateway(entry.mesh_gateway):
+        yield Unsupported.MESH_GATEWAY
+    if isinstance(entry, ProxyConfigEntry):
+        yield from _of_config(entry.config)
+    elif entry.destination is not None and entry.destination.addresses:
+        yield Unsupported.DESTINATION
 
 
-def _of_instance(kind: str, proxy: ConnectProxyConfig) -> Iterator[str]:
-    if kind in UNSERVED_KINDS:
-        yield f"services of kind {kind}: only agents of Consul configure them"
+def _of_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:
+    yield from ((row, service.name) for row in _of_instance(service.kind, service.proxy, service.address))
+    if service.connect and (sidecar := service.connect.sidecar_service):
+        rows = _of_instance("connect-proxy", sidecar.proxy, sidecar.address or service.address)
+        yield from ((row, service.name) for row in rows)
+
+
+def _of_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
+    proxy = given or ConnectProxyConfig()
+    if kind and kind not in unsupported.SERVED_PROXIES:
+        yield Unsupported.GATEWAY_KIND
+    if kind == "connect-proxy" and address and not _is_ip(address):
+        yield Unsupported.HOST_NAME
     if proxy.mode == "transparent":
-        yield TRANSPARENT
-    if any(upstream.destination_peer for upstream in proxy.upstreams or ()):
-        yield PEER_UPSTREAMS
+        yield Unsupported.TRANSPARENT
+    if proxy.envoy_extensions:
+        yield Unsupported.EXTENSION
+    if unsupported.json_of_proxy(proxy):
+        yield Unsupported.ENVOY_JSON
+    yield from _of_config(proxy.config)
+    for upstream in proxy.upstreams or ():
+        if upstream.destination_peer:
+            yield Unsupported.PEER_UPSTREAM
+        if upstream.datacenter and _uses_gateway(
+            upstream.mesh_gateway if upstream.mesh_gateway.mode else proxy.mesh_gateway
+        ):
+            yield Unsupported.MESH_GATEWAY
+
+
+def _of_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
+    if unsupported.BOOTSTRAP_TEMPLATE.replace("_", "") in folded_keys(config):
+        yield Unsupported.PROXY_KEY
+
+
+def _of_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
+    if config.provider not in unsupported.CA_PROVIDERS:
+        yield Unsupported.CA_PROVIDER, config.provider
+    elif config.provider == "vault":
+        keys = folded_keys(config.config)
+        yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.NOT_FOR_VAULT if key in keys)
+        login = keys.get("authmethod")
+        for block in login if isinstance(login, list | tuple) else [login]:  # HCL makes a list of a block
+            kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
+            if kind and kind not in unsupported.VAULT_LOGINS:
+                yield Unsupported.VAULT_LOGIN, str(kind)
+
+
+def _uses_gateway(config: MeshGatewayConfig) -> bool:
+    return config.mode in ("local", "remote")
+
+
+def _is_ip(address: str) -> bool:
+    try:
+        ipaddress.ip_address(address)
+    except ValueError:
+        return False
+    return True

@@ -9,6 +9,7 @@ from typing import Any
 
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
+from pyconsul_agent.structs.unsupported import BOOTSTRAP_TEMPLATE
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
 from pyconsul_agent.xds.settings import Settings
@@ -61,7 +62,7 @@ def parse_address(text: str) -> Document:
 
 def document(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
     """`settings` are the proxy's `config`. Raises ValueError."""
-    settings.refuse("envoy_bootstrap_json_tpl")
+    settings.refuse(BOOTSTRAP_TEMPLATE)
     clusters, listeners = _admin_paths(given, settings)
     extra = _objects(settings, "envoy_extra_static_clusters_json")
     taken = [each.get("name") for each in extra if isinstance(each, dict)]

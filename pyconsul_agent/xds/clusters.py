@@ -9,6 +9,7 @@ from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryGraphNode, DiscoveryTarget
 from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, tls
@@ -120,11 +121,11 @@ def _of(
     target: DiscoveryTarget, instances: Sequence[CheckServiceNode], datacenter: str, report: Callable[[str], None]
 ) -> Iterator[Document]:
     if target.peer:
-        report(f"target {target.id}: cluster peering is not supported by this agent")
+        report(f"target {target.id}: {Unsupported.PEER_UPSTREAM.refusal()}")
         return
     is_remote = target.datacenter != datacenter
     if is_remote and target.mesh_gateway.mode in ("local", "remote"):
-        report(f"target {target.id}: mesh gateways are not supported by this agent")
+        report(f"target {target.id}: {Unsupported.MESH_GATEWAY.refusal()}")
         return
     yield from lb_endpoints(instances, report, only_passing=target.subset.only_passing, is_remote=is_remote)
 

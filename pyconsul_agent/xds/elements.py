@@ -9,6 +9,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.structs.config_entry import IngressService
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination, ServiceRouteHTTPMatch, ServiceSplit
 from pyconsul_agent.structs.intention import IntentionHTTPPermission
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.xds import Document, typed
 from pyconsul_agent.xds.settings import HTTP2, Settings
 
@@ -37,7 +38,7 @@ def is_ip(host: str) -> bool:
 def address(host: str, port: int, *, by_name: bool = False) -> Document:
     """With `by_name`, also of a host name. Raises ValueError."""
     if not (is_ip(host) or (by_name and host)) or not 0 <= port <= PORT_MAX:
-        raise ValueError(f"{host}:{port} is not an IP address and port")
+        raise ValueError(Unsupported.HOST_NAME.refusal(f"{host}:{port}"))
     return {"socket_address": {"address": host, "port_value": port}}
 
 

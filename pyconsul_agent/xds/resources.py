@@ -10,6 +10,7 @@ from functools import partial
 
 from pyconsul_agent.structs.central_config import TRANSPARENT
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, Document, Resource, packed
 from pyconsul_agent.xds import clusters, inbound, ingress, listeners, outbound, terminating
 from pyconsul_agent.xds.settings import HTTP, Settings
@@ -26,7 +27,7 @@ class ProxyResources:
         self._snapshot = snapshot
         for each in snapshot.service.proxy.envoy_extensions or ():
             effect = "it is required, so all traffic is denied" if each.required else "it is not applied"
-            self.problems.append(f"Envoy extension {each.name} is not supported by this agent: {effect}")
+            self.problems.append(f"{Unsupported.EXTENSION.refusal(each.name)}: {effect}")
         if any(each.required for each in snapshot.service.proxy.envoy_extensions or ()):
             closed = [_closed(each) for each in snapshot.destinations]
             self._snapshot = replace(snapshot, destinations=closed, upstreams=())
@@ -53,7 +54,7 @@ class ProxyResources:
             with self._part(f"upstream {outbound.upstream_id(resolved.upstream)}"):
                 self._add_upstream(resolved)
         if proxy.mode == TRANSPARENT:
-            self.problems.append("transparent mode is not supported by this agent")
+            self.problems.append(Unsupported.TRANSPARENT.refusal())
 
     def _add_upstream(self, resolved: ResolvedUpstream) -> None:
         upstream, settings = resolved.upstream, Settings(resolved.upstream.config)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.go.gotypes import parse_duration
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.wire.xds_json import parse
@@ -95,7 +96,7 @@ class Settings:
         """For keys that cannot be honored."""
         for key in keys:
             if self._values.get(_folded(key)):
-                raise ValueError(f"{key} is not supported by this agent")
+                raise ValueError(Unsupported.PROXY_KEY.refusal(key))
 
 
 def _mapping(key: str, found: Any) -> Mapping[str, Any]:

@@ -17,6 +17,7 @@ from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.sidecars import sidecar_of
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.xds import access_logs
 from pyconsul_agent.xds.bootstrap import Bootstrap, document
 from pyconsul_agent.xds.settings import Settings
@@ -62,7 +63,7 @@ def _bootstrap(context: Context, api: API, proxy_id: str) -> dict[str, Any]:
     if not (kind := service.get("Kind")):
         raise ValueError(f'Service "{proxy_id}" is not a proxy; -sidecar-for takes the ID of the service itself')
     if kind not in ("connect-proxy", *gateways.SERVED):
-        raise ValueError(f"{kind} is not supported by this agent")
+        raise ValueError(Unsupported.GATEWAY_KIND.refusal(kind))
     proxy = service.get("Proxy") or {}
     agent, tls = agent_of(context, api)
     given = Bootstrap(

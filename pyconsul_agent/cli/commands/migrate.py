@@ -13,7 +13,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.fsm import snapshot
-from pyconsul_agent.state.migration import obstacles
+from pyconsul_agent.state.migration import obstacles, unknowns
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.wire.snapshot import ArchiveReader
@@ -22,6 +22,7 @@ PIECE_BYTES = 64 * 1024
 NAMES_SHOWN = 8
 OF_FLAGS = {"data_dir": "/opt/consul"}
 """Keys that an agent needs and often gets on its command line, which this check does not see."""
+UNKNOWN = "Not shown by a snapshot, so check these yourself:"
 STOPS = 2
 """The exit code when something would stop working; 1 means that the check could not be made."""
 
@@ -48,7 +49,7 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
     stops = [_line(what, names) for what, names in found.items()] + refusals
     if enabled_at(store.tables, VIRTUAL_IPS):
         notes.append('The servers are later than Consul 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).')
-    for title, lines in (("Would stop working:", stops), ("Notes:", notes)):
+    for title, lines in (("Would stop working:", stops), (UNKNOWN, unknowns(store)), ("Notes:", notes)):
         if lines:
             context.say("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
     context.say(f"Things that would stop working: {len(stops)}" if stops else "Nothing found that would stop working.")

@@ -16,9 +16,9 @@ from pyconsul_agent.server.acl.web import Web
 from pyconsul_agent.structs.acl import ACLAuthMethod
 from pyconsul_agent.structs.acl_logins import JWTConfig, KubernetesConfig, KubernetesFields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.structs.unsupported import AUTH_METHODS, Unsupported
 from pyconsul_agent.wire.go.gotypes import quote
 
-TYPES = ("jwt", "kubernetes")
 REFETCH_S = 5.0
 """How long a failure to fetch keys stands before they are asked for again."""
 FETCH_GAP_S = 1.0
@@ -222,5 +222,5 @@ class KubernetesValidator:
 
 def checked_type(method: ACLAuthMethod) -> None:
     """Raises RPCError for a type that there is not."""
-    if method.type not in TYPES:
-        raise RPCError(f"Invalid Auth Method: Type should be one of: [{' '.join(TYPES)}]")
+    if method.type not in AUTH_METHODS:
+        raise RPCError(Unsupported.AUTH_METHOD.refusal())

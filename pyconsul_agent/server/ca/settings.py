@@ -15,6 +15,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca.vault_login import auth_method, check_files
 from pyconsul_agent.structs.base import Duration, duration, struct, wire
 from pyconsul_agent.structs.connect_ca import CAConfiguration
+from pyconsul_agent.structs.unsupported import CA_PROVIDERS, NOT_FOR_VAULT, Unsupported
 from pyconsul_agent.wire.go import mapstructure
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
@@ -33,7 +34,6 @@ DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTT
 LATER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
 FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
 """Keys of `connect.ca_config` that name a file, and where its content is stored."""
-NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
 VAULT_VARIABLES = {
     "address": "VAULT_ADDR", "namespace": "VAULT_NAMESPACE", "ca_file": "VAULT_CACERT", "ca_path": "VAULT_CAPATH",
     "cert_file": "VAULT_CLIENT_CERT", "key_file": "VAULT_CLIENT_KEY", "tls_server_name": "VAULT_TLS_SERVER_NAME",
@@ -143,15 +143,15 @@ def decoded(config: CAConfiguration) -> CASettings:
 def settings_of(config: CAConfiguration) -> CASettings:
     """Raises RPCError for another provider and for values that are not allowed."""
     if config.provider == "aws-pca":
-        raise RPCError(f"the CA provider {quote(config.provider)} is not supported by this version")
-    if config.provider not in ("consul", "vault"):
+        raise RPCError(Unsupported.CA_PROVIDER.refusal(quote(config.provider)))
+    if config.provider not in CA_PROVIDERS:
         raise RPCError(f"could not initialize provider: unknown CA provider {quote(config.provider)}")
     try:
         for key, value in (config.config or {}).items():
             if name := FROM_FILES.get(_folded(key)):  # else the API would show any file of a server
                 raise ValueError(f"{key} is for the agent's configuration: send the content as {name}")
             if config.provider == "vault" and value and _folded(key) in NOT_FOR_VAULT:
-                raise ValueError(f"{key} is not supported with Vault")
+                raise ValueError(Unsupported.VAULT_KEY.refusal(key))
         settings = decoded(config)
         _validate(settings)
         if config.provider == "vault":

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from pyconsul_agent.records import dataclass
+from pyconsul_agent.structs.unsupported import Unsupported
 
 SECRET_FOLDERS = ("/var/run/secrets/", "/run/secrets/")
 """Where Kubernetes and Docker mount credentials."""
@@ -72,7 +73,7 @@ def auth_method(given: object) -> AuthMethod | None:
         raise ValueError(f"AuthMethod has the unknown key {min(unknown)}")
     kind = str(found.get("type") or "")
     if kind not in REQUIRED:
-        raise ValueError(f'the auth method "{kind}" is not supported: use one of {", ".join(sorted(REQUIRED))}')
+        raise ValueError(Unsupported.VAULT_LOGIN.refusal(kind))
     mount = str(found.get("mountpath") or kind).strip("/")
     if not re.fullmatch(r"\w[\w./-]*", mount, re.ASCII):
         raise ValueError("the MountPath of AuthMethod is no path")

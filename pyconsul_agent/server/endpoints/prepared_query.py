@@ -42,6 +42,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.structs.slices import Steps, selected
+from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -86,7 +87,7 @@ def _targets_problem(failover: QueryDatacenterOptions) -> str | None:
         return "Targets cannot be populated with NearestN or Datacenters"
     for place, target in enumerate(failover.targets or ()):
         if target.peer:
-            return f"Targets[{place}].Peer: cluster peering is not supported by this server"
+            return f"Targets[{place}].Peer: {Unsupported.PEER_QUERY.refusal()}"
         if not target.datacenter:
             return f"Targets[{place}] must name a Datacenter"
     return None

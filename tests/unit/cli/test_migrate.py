@@ -17,7 +17,14 @@ def test_what_would_stop_is_listed_by_name_with_the_configuration(tmp_path):
     (tmp_path / "agent.hcl").write_text('data_dir = "data"\nno_such_key = true')
     code, text = check("1.16/routes.snap", str(tmp_path))
     assert code == 2
-    for words in ("cluster peerings", "http-route/r1", "(service-intentions/pay)", "(mgw)", "no_such_key", "1.16.4"):
+    for words in (
+        "cluster peerings",
+        "http-route/r1",
+        "(service-intentions/pay)",
+        "(edge, mgw)",
+        "no_such_key",
+        "1.16.4",
+    ):
         assert words in text
 
 

@@ -1,0 +1,109 @@
+"""The table of what works under Consul and is refused here.
+
+The code that refuses takes its words from a row, and `migrate check` prints the row's effect, so neither knows of
+something that the other does not. A new refusal is a row here and its finder in `state/migration.py`.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Any
+
+from pyconsul_agent.structs.catalog import ConnectProxyConfig
+from pyconsul_agent.version import ENVOY_VERSION_MIN
+
+SERVED_PROXIES = ("connect-proxy", "ingress-gateway", "terminating-gateway")
+CA_PROVIDERS = ("consul", "vault")
+NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
+VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
+AUTH_METHODS = ("jwt", "kubernetes")
+BOOTSTRAP_TEMPLATE = "envoy_bootstrap_json_tpl"
+_ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
+
+
+class Unsupported(enum.Enum):
+    """Each row has the words of the refusal, with `{}` for what varies, and its effect on a cluster that moves."""
+
+    GATEWAY_KIND = "{} is not supported by this agent", "mesh and API gateways: only agents of Consul configure them"
+    TRANSPARENT = (
+        "transparent mode is not supported by this agent",
+        "transparent proxies: only agents of Consul configure them",
+    )
+    DESTINATION = (
+        "a Destination needs transparent mode, which is not supported by this agent",
+        "service-defaults with a Destination: terminating gateways do not serve it",
+    )
+    PEER_UPSTREAM = (
+        "cluster peering is not supported by this agent",
+        "upstreams at a cluster peer: they have no endpoints",
+    )
+    PEER_QUERY = (
+        "cluster peering is not supported by this server",
+        "prepared queries that fail over to a cluster peer: they cannot be written, and do not reach it",
+    )
+    MESH_GATEWAY = (
+        "mesh gateways are not supported by this agent",
+        "calls to other datacenters through mesh gateways: they have no endpoints",
+    )
+    EXTENSION = (
+        "Envoy extension {} is not supported by this agent",
+        "Envoy extensions in registrations: they are left out, and with a required one the sidecar serves nothing",
+    )
+    PROXY_KEY = "{} is not supported by this agent", f"{BOOTSTRAP_TEMPLATE}: `connect envoy` refuses it"
+    HOST_NAME = "{} is not an IP address and port", "sidecars with a host name as address: they get no calls"
+    CA_PROVIDER = (
+        "the CA provider {} is not supported by this version",
+        "the provider of Connect's CA: no certificate is signed",
+    )
+    VAULT_KEY = "{} is not supported with Vault", "keys of the CA's configuration for Vault: no certificate is signed"
+    VAULT_LOGIN = (
+        f'the auth method "{{}}" is not supported: use one of {", ".join(VAULT_LOGINS)}',
+        "the CA's auth method at Vault: no certificate is signed",
+    )
+    AUTH_METHOD = (
+        f"Invalid Auth Method: Type should be one of: [{' '.join(AUTH_METHODS)}]",
+        f"auth methods of other types than {' and '.join(AUTH_METHODS)}: logins are refused",
+    )
+    ENVOY_JSON = (
+        "Permission denied: Missing mesh:write for {}",
+        "Envoy JSON and extensions: they are refused when they are registered anew, unless that token has mesh:write",
+    )
+    OLD_ENVOY = (
+        f"Envoy {{}} is too old: this agent needs {_ENVOY_MIN} or later",
+        f"Envoy before {_ENVOY_MIN} and Consul Dataplane get no configuration.",
+    )
+    TEMPLATE = (
+        "the expression is malformed, or of a kind that is not supported",
+        "Templates of prepared queries take names and match(), and no other expressions.",
+    )
+
+    def refusal(self, what: str = "") -> str:
+        """What the caller is told, or the log."""
+        words: str = self.value[0]
+        return words.format(what)
+
+    @property
+    def effect(self) -> str:
+        """What `migrate check` says."""
+        words: str = self.value[1]
+        return words
+
+
+def _is_json_key(key: str) -> bool:
+    """Any `envoy_*_json` or `envoy_*_json_tpl`, in every spelling that we or Consul's agents read."""
+    folded = key.casefold().replace("_", "")
+    return folded.startswith("envoy") and folded.endswith(("json", "jsontpl"))
+
+
+def json_of_proxy(proxy: ConnectProxyConfig) -> set[tuple[str, str]]:
+    """The keys that hold Envoy's JSON, with their values, in the config of a proxy and in that of its upstreams."""
+    configs = (proxy.config, *(upstream.config for upstream in proxy.upstreams or ()))
+    return {
+        (key, str(item)) for config in configs for key, item in (config or {}).items() if item and _is_json_key(key)
+    }
+
+
+def folded_keys(config: Mapping[str, Any] | None) -> dict[str, Any]:
+    """The keys that are set, in lower case and without underscores, as Consul's decoder compares them."""
+    return {str(key).replace("_", "").lower(): value for key, value in (config or {}).items() if value}

@@ -1,0 +1,118 @@
+"""`migrate check` knows every refusal: both read `Unsupported`."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import pyconsul_agent
+from pyconsul_agent.server.ca.vault_login import REQUIRED
+from pyconsul_agent.state.migration import obstacles, unknowns
+from pyconsul_agent.state.store import ServiceRow, Store
+from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.config_entry import ServiceConfigEntry
+from pyconsul_agent.structs.connect_ca import CAConfiguration
+from pyconsul_agent.structs.prepared_query import PreparedQuery
+from pyconsul_agent.structs.unsupported import VAULT_LOGINS, Unsupported
+from pyconsul_agent.wire.go.gojson_reader import decode
+
+PACKAGE = Path(pyconsul_agent.__file__).parent
+ID = "00000000-0000-4000-8000-000000000001"
+JUDGES = ("acl", "agent", "interfaces", "query", "server", "state", "xds", "cli/commands/connect_envoy.py")
+"""What judges the contents of a state. Configuration files are judged by the start's own code."""
+OF_SETTINGS = ("agent/cloud/", "agent/outgoing/")
+REFUSAL = re.compile(r"not supported|not support |too old|Missing mesh:write", re.IGNORECASE)
+OTHER_REFUSALS = {
+    "Consul has the same": (
+        "Tag filtering", "on this endpoint", "filtering not supported", "Wildcard name", "Associating hosts",
+        "exporting to all peers", "when using TCP", "Network segments", "Bad LoadBalancer policy",
+    ),
+    "of a request, not of the state": ("this server does not support", "-node-name"),
+}  # fmt: skip
+
+
+def sidecar(address="10.0.0.1", kind="connect-proxy", **proxy):
+    service = decode(NodeService, {"Kind": kind, "Service": "web", "Address": address, "Proxy": proxy})
+    return "services", ServiceRow("n1", service)
+
+
+def ca(provider, **config):
+    return "ca_config", CAConfiguration(provider=provider, config=config)
+
+
+def query(**fields):
+    return "prepared_queries", decode(PreparedQuery, {"ID": ID, "Name": "q", **fields})
+
+
+EXAMPLES = {
+    "GATEWAY_KIND": sidecar(kind="api-gateway"),
+    "TRANSPARENT": sidecar(Mode="transparent"),
+    "DESTINATION": (
+        "config_entries",
+        decode(
+            ServiceConfigEntry, {"Kind": "service-defaults", "Name": "db", "Destination": {"Addresses": ["db.test"]}}
+        ),
+    ),
+    "PEER_UPSTREAM": sidecar(Upstreams=[{"DestinationPeer": "other"}]),
+    "PEER_QUERY": query(Service={"Failover": {"Targets": [{"Peer": "other"}]}}),
+    "MESH_GATEWAY": sidecar(MeshGateway={"Mode": "local"}, Upstreams=[{"Datacenter": "dc2"}]),
+    "EXTENSION": sidecar(EnvoyExtensions=[{"Name": "builtin/lua"}]),
+    "PROXY_KEY": sidecar(Config={"envoy_bootstrap_json_tpl": "{}"}),
+    "HOST_NAME": sidecar(address="web.test"),
+    "CA_PROVIDER": ca("aws-pca"),
+    "VAULT_KEY": ca("vault", RootPKINamespace="a"),
+    "VAULT_LOGIN": ca("vault", auth_method=[{"type": "aws"}]),
+    "AUTH_METHOD": ("acl_auth_methods", ACLAuthMethod(name="iam", type="aws-iam")),
+    "ENVOY_JSON": sidecar(Upstreams=[{"Config": {"envoy_cluster_json": "{}"}}]),
+    "OLD_ENVOY": sidecar(),
+    "TEMPLATE": query(Template={"Type": "name_prefix_match"}),
+}
+TOKEN = "acl_tokens", ACLToken(accessor_id=ID, secret_id=ID)
+
+
+def state_with(*rows):
+    store = Store()
+    txn = store.begin(1)
+    for table, row in rows:
+        txn.put(getattr(txn.tables, table), b"row", row)
+    txn.commit()
+    return store
+
+
+def sources():
+    paths = [path for name in JUDGES for path in (PACKAGE.glob(name if "." in name else f"{name}/**/*.py"))]
+    named = {path.relative_to(PACKAGE).as_posix(): path for path in paths}
+    return {name: path.read_text() for name, path in named.items() if not name.startswith(OF_SETTINGS)}
+
+
+@pytest.mark.parametrize("row", Unsupported, ids=lambda row: row.name)
+def test_the_preview_names_every_row_where_it_applies(row):
+    store = state_with(TOKEN, EXAMPLES[row.name])
+    assert row.effect in [*obstacles(store), *unknowns(store)]
+
+
+def test_what_is_served_is_no_obstacle():
+    served = ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
+    assert obstacles(state_with(TOKEN, *served)) == {}
+    assert obstacles(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
+    assert sorted(REQUIRED) == sorted(VAULT_LOGINS)
+
+
+def test_every_row_gives_a_refusal_its_words():
+    text = "".join(sources().values())
+    assert [row.name for row in Unsupported if f"Unsupported.{row.name}.refusal(" not in text] == []
+
+
+def test_no_refusal_is_worded_outside_the_table():
+    others = [words for group in OTHER_REFUSALS.values() for words in group]
+    found = []
+    for name, text in sources().items():
+        for node in ast.walk(ast.parse(text)) if REFUSAL.search(text) else ():
+            if isinstance(node, ast.Raise | ast.Return | ast.Yield | ast.Call | ast.Assign):
+                parts = [each.value for each in ast.walk(node) if isinstance(each, ast.Constant)]
+                said = " ".join(part for part in parts if isinstance(part, str))
+                if REFUSAL.search(said) and not any(words in said for words in others):
+                    found.append(f"{name}:{node.lineno}")
+    assert not found, f"add a row to Unsupported, with its finder: {found}"
