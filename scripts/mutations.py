@@ -238,5 +238,5 @@ MUTANTS = (
     Mutant("sorted_by_distance_from_a_hidden_node", "server/endpoints/shared.py", "_coordinates(view_of(self._store, rights), source.node)", "_coordinates(self._store, source.node)", "hidden"),
     Mutant("flag_tells_what_hidden_rows_hold", "server/acl/guard.py", " and not any(getattr(request, name, None) for name in selectors)", "", "hidden"),
     Mutant("stored_spelling_of_a_node_not_judged", "server/acl/catalog.py", " and (known is None or authorizer.node_write(known.node))", "", "names"),
-    Mutant("envoy_json_of_upstreams_not_judged", "acl/envoy_json.py", "for config in configs for key", "for config in configs[:1] for key", "names"),
+    Mutant("envoy_json_of_upstreams_not_judged", "structs/unsupported.py", "for config in configs for key", "for config in configs[:1] for key", "names"),
 )  # fmt: skip

@@ -281,6 +281,24 @@ def test_checks_turn_critical_when_their_last_runner_is_gone_until_its_keys_are_
     simulate(scenario)
 
 
+def test_the_report_of_an_agent_that_has_gone_is_deleted_while_another_is_at_work(monkeypatch):
+    async def scenario(run, target):
+        async def reports():
+            return [
+                key.rpartition("/")[2] for key in await run.json("server1", "/v1/kv/_external-checks/reports/?keys")
+            ]
+
+        await asyncio.sleep(15)
+        run.nodes["client1"].kill()
+        await asyncio.sleep(55)
+        assert await reports() == ["client1", "server1"]
+        await asyncio.sleep(60)
+        assert await reports() == ["server1"]
+
+    monkeypatch.setattr("pyconsul_agent.server.leader.external_checks.REPORT_KEPT_S", 60)
+    with_target(scenario)
+
+
 def test_a_probed_node_has_a_check_of_its_own_while_it_asks_for_one():
     async def scenario(run, target):
         probed = {**EXTERNAL, "external-probe": "true"}

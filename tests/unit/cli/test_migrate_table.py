@@ -29,7 +29,7 @@ OTHER_REFUSALS = {
         "Tag filtering", "on this endpoint", "filtering not supported", "Wildcard name", "Associating hosts",
         "exporting to all peers", "when using TCP", "Network segments", "Bad LoadBalancer policy",
     ),
-    "of a request, not of the state": ("this server does not support", "-node-name"),
+    "of a request, not of the state": ("this server does not support", "-node-name", "HTTP Version"),
 }  # fmt: skip
 
 
