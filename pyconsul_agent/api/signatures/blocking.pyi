@@ -133,8 +133,8 @@ class BlockingCatalog(Catalog[Blocking]):
     def register(self, node: str, address: str, *, service: str='', service_id: str='', port: int=0, tags: Sequence[str]=(), meta: Mapping[str, str] | None=None, node_meta: Mapping[str, str] | None=None, status: Status | None=None, checks: Sequence[Check]=(), extra: Document | None=None, **options: Unpack[Options]) -> None:
         """Write a node that has no agent, such as a hosted database, and a service on it.
 
-        `status` adds a check that nobody runs. `checks`, HTTP or TCP, mark the node as external, so that agents with
-        `external_checks` run them. `extra` has further fields of the request by Consul's names."""
+        `status` adds a check that nobody runs. `checks` over the network mark the node as external, so that agents
+        with `external_checks` run them. `extra` has further fields of the request by Consul's names."""
     def deregister(self, node: str, *, service_id: str | None=None, check_id: str | None=None, **options: Unpack[Options]) -> None:
         """Remove a service, a check, or with neither the node and all that it has."""
 
