@@ -530,8 +530,9 @@ class Registry:
 
     def _report(self, identity: str, status: str, output: str) -> None:
         defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
-        if (row := self.state.check(identity)) is not None and identity not in self._ttl:
-            defer = defer and not is_first_reason(status, row.output, output)  # compat: Consul lets it wait too
+        check, row = self._definitions.get(identity), self.state.check(identity)
+        if check and check.expect and row and is_first_reason(status, row.output, output):
+            defer = False
         self.kept.confirm(identity)
         now = self._tools.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=defer):

@@ -77,11 +77,10 @@ def test_maintenance_stays(again):
     with_target(scenario)
 
 
-@pytest.mark.parametrize("more", [{}, {"Expect": {"Status": [204]}}])
-def test_the_reason_of_the_first_failure_reaches_the_catalog_at_once(more):
+def test_the_reason_of_the_first_failed_expectation_reaches_the_catalog_at_once():
     async def scenario(run, target):
         target.status = 500
-        await send(run, REGISTER, service(**more))
+        await send(run, REGISTER, service(Expect={"Status": [204]}))
         await asyncio.sleep(10)
         (row,) = await run.json("server1", "/v1/health/checks/web")
         assert "500" in row["Output"]
