@@ -9,8 +9,9 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent.errors import one_line
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, CheckType, check_problem, runs_code
-from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of
-from pyconsul_agent.wire.expectations import expectation_problem
+from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of, service_of
+from pyconsul_agent.structs.sidecars import NoSidecarPort, free_port
+from pyconsul_agent.wire.expectations import new_expectation_problem
 from pyconsul_agent.wire.go.mapstructure import Decoded, alone, decode_file, kind_of
 
 T = TypeVar("T")
@@ -101,15 +102,31 @@ def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefini
                 text = WORDS[fault.about].format(name=service.name, text=one_line(fault.text))
                 yield f"services[{number}]: {text}"
         sidecar = service.connect and service.connect.sidecar_service
-        for problem in map(expectation_problem, (*checks_of(service), *(checks_of(sidecar) if sidecar else ()))):
+        for problem in map(new_expectation_problem, (*checks_of(service), *(checks_of(sidecar) if sidecar else ()))):
             if problem:
                 yield f"services[{number}]: {WORDS['check'].format(name=service.name, text=problem)}"
     for number, check in enumerate(checks):
         name = check.check_id or check.name
         if not name:
             yield f"checks[{number}]: Failed to register check '': CheckID missing"
-        elif problem := check_problem(check) or expectation_problem(check):
+        elif problem := check_problem(check) or new_expectation_problem(check):
             yield f"checks[{number}]: Failed to register check '{name}': Check is not valid: {problem}"
+
+
+def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
+    return [each.connect.sidecar_service for each in services if each.connect and each.connect.sidecar_service]
+
+
+def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str:
+    """Why a sidecar would get none of these ports, even at an agent that has no other services."""
+    taken = {service_of(each).port for each in (*services, *_sidecars(services))}
+    for number, service in enumerate(services):
+        if not all(sidecar.port for sidecar in _sidecars([service])):
+            try:
+                taken.add(free_port(service_of(service), taken, ports))
+            except NoSidecarPort as error:
+                return f"services[{number}]: {error}"
+    return ""
 
 
 def doubts(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool) -> Iterator[str]:
@@ -118,6 +135,6 @@ def doubts(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefiniti
     for check in checks:
         if check.service_id and check.service_id not in known:
             yield f"check '{check.check_id or check.name}': no file defines the service \"{check.service_id}\""
-    defined = [*checks, *(check for service in services for check in checks_of(service))]
+    defined = [*checks, *(check for service in (*services, *_sidecars(services)) for check in checks_of(service))]
     if not scripts and any(map(runs_code, defined)):
         yield LOCAL_SCRIPTS_OFF

@@ -84,12 +84,23 @@ def probe_of(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
     return cast(MakeProbe, module.probe)(check, tools, output_bytes_max)
 
 
+def thresholds_of(check: CheckType) -> Thresholds:
+    """Those of a definition, with nothing counted."""
+    return Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
+
+
 async def run_probe(
-    check: CheckType, probe: Probe, report: Report, rng: random.Random, *, first_s_max: float = math.inf
+    check: CheckType,
+    probe: Probe,
+    report: Report,
+    rng: random.Random,
+    *,
+    first_s_max: float = math.inf,
+    thresholds: Thresholds | None = None,
 ) -> None:
-    """Probe within the first interval, then an interval after the end of each run."""
+    """Probe within the first interval, then an interval after the end of each run. `thresholds` go on counting."""
     interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
-    thresholds = Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
+    thresholds = thresholds or thresholds_of(check)
     await sleep(rng.uniform(0, min(FIRST_RUN * interval_s, first_s_max)))
     while True:
         try:
@@ -99,6 +110,35 @@ async def run_probe(
         if status := result.status if result.at_once else thresholds.count(result.status):
             report(check.check_id, status, result.output)
         await sleep(interval_s)
+
+
+class SetAside:
+    """Probes whose checks are being registered or loaded again, within one turn of the loop.
+
+    One whose definition comes back unchanged runs on, with its counts, its schedule and the run that is under way.
+    compat: Consul starts it anew, so that its first failure counts at once.
+    """
+
+    def __init__(self) -> None:
+        self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
+
+    def put(self, identity: str, definition: str, task: asyncio.Task[None]) -> None:
+        """`definition` is a digest."""
+        self._tasks[identity] = definition, task
+
+    def take(self, identity: str, definition: Callable[[], str]) -> asyncio.Task[None] | None:
+        """The task of a check, if it was set aside with this definition; with another it is cancelled."""
+        if (found := self._tasks.pop(identity, None)) is None:
+            return None
+        if found[0] == definition() and not found[1].done():
+            return found[1]
+        found[1].cancel()
+        return None
+
+    def cancel(self) -> None:
+        """End those that were not taken."""
+        while self._tasks:
+            self._tasks.popitem()[1][1].cancel()
 
 
 def output_limit(check: CheckType, agent_limit: int) -> int:

@@ -24,6 +24,10 @@ class Thresholds:
         self._successes = success_before_passing
         self._failures = failures_before_critical
 
+    def resume(self) -> None:
+        """Count from nothing, for a check that has a status from earlier runs."""
+        self._successes = self._failures = 0
+
     def count(self, status: str) -> str:
         """Count a result; the status to report, empty when the last one stays."""
         if status in (PASSING, WARNING):
@@ -35,6 +39,12 @@ class Thresholds:
         if self._failures >= self._failures_before:
             return status
         return WARNING if self._failures >= self._warning_before > 0 else ""
+
+
+def is_first_reason(status: str, before: str, output: str) -> bool:
+    """Whether an output that comes without a new status must not wait: it says why, and the one `before` did not."""
+    is_expectation = output.startswith("Expect.") and not before.startswith("Expect.")
+    return status != PASSING and (not before or is_expectation)
 
 
 def cut_head(output: str, bytes_max: int) -> str:
