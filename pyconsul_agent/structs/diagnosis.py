@@ -1,8 +1,23 @@
-"""Why there is no leader, as a server tells it at /v1/status/diagnosis. Ours: Consul has nothing like it."""
+"""What is wrong with an agent or its cluster, as told at /v1/status/diagnosis. Ours: Consul has nothing like it."""
 
 from __future__ import annotations
 
 from pyconsul_agent.structs.base import later, struct, wire
+
+CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
+"""It is broken; it will break; it could not be observed."""
+
+
+@struct
+class Finding:
+    """One thing that is wrong, or not known to be right. `node` is empty for the cluster, `since` is RFC 3339."""
+
+    kind: str = wire("Kind", default="")
+    severity: str = wire("Severity", default=UNKNOWN)
+    node: str = wire("Node", default="")
+    summary: str = wire("Summary", default="")
+    since: str = wire("Since", default="")
+    action: str = wire("Action", default="")
 
 
 @struct
@@ -39,3 +54,6 @@ class Diagnosis:
     servers: tuple[DiagnosedServer, ...] = wire("Servers", default=())
     divergence: tuple[str, ...] = later("Divergence", default=())
     """Why servers hold different states, or may come to; left out when there is no reason."""
+    release: str = wire("Release", default="")
+    findings: tuple[Finding, ...] = wire("Findings", default=())
+    """Causes first."""

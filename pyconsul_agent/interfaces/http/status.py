@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from time import gmtime, strftime
 from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE
@@ -10,8 +12,9 @@ from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.structs.diagnosis import Diagnosis
+from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING, Diagnosis, Finding
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS
+from pyconsul_agent.version import VERSION
 
 
 class DiagnosingCaller(Caller, Protocol):
@@ -46,4 +49,23 @@ class Status:
 
     async def diagnosis(self, request: Request) -> Response:
         """Why there is no leader, as far as this agent can see. Our own route."""
-        return json_response(self._caller.diagnosis(), request, pretty=self._defaults.pretty)
+        known = self._caller.diagnosis()
+        since = strftime("%Y-%m-%dT%H:%M:%SZ", gmtime())
+        found = [
+            Finding(kind="divergence", severity=WARNING, summary=line, since=since, action="See the manual.")
+            for line in known.divergence
+        ]
+        if known.reason:
+            found.insert(
+                0,
+                Finding(
+                    kind="no-leader",
+                    severity=CRITICAL,
+                    summary=f"There is no leader: {known.reason}.",
+                    since=since,
+                    action="Start the servers that are missing.",
+                ),
+            )
+        return json_response(
+            replace(known, release=VERSION, findings=tuple(found)), request, pretty=self._defaults.pretty
+        )
