@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from hmac import compare_digest
 
 NAMES: Mapping[str, str] = {
     "default": "default",
@@ -39,6 +40,8 @@ class OwnTokens:
         """Both by the names of the table above."""
         self._configured = dict(configured or {})
         self._given = dict(given or {})
+        self.generated_recovery = ""
+        """That of `recovery.token`, good beside the configured one."""
         self._watchers: list[Callable[[], None]] = []
         self.default = self._secret("default")
         """For requests without a secret; an attribute, since each of them reads it."""
@@ -58,6 +61,17 @@ class OwnTokens:
     def recovery(self) -> str:
         """What this agent alone knows; empty: there is none."""
         return self._secret("recovery")
+
+    def is_recovery(self, secret: str) -> bool:
+        """Whether a secret is one of the two that this agent alone knows."""
+        known = filter(None, (self.recovery, self.generated_recovery))
+        return any(compare_digest(_raw(secret), _raw(each)) for each in known)
+
+    def for_servers(self) -> dict[str, str]:
+        """Those that are set and that servers must know, by their keys below `acl.tokens`."""
+        keys = {kind: kind for kind in ("agent", "default", "dns", "replication")}
+        keys["registration"] = "config_file_service_registration"
+        return {key: secret for kind, key in keys.items() if (secret := self._secret(kind))}
 
     @property
     def replication(self) -> str:
@@ -103,3 +117,7 @@ class OwnTokens:
         if before != [self._secret(kind) for kind in KINDS]:
             for changed in self._watchers:
                 changed()
+
+
+def _raw(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")

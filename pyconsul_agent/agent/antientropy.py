@@ -18,7 +18,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.local import LocalState, Write
+from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry, Write
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
@@ -44,6 +44,7 @@ from pyconsul_agent.structs.methods import (
     HEALTH_NODE_CHECKS,
 )
 from pyconsul_agent.structs.requests import DeregisterRequest, NodeSpecificRequest
+from pyconsul_agent.wire.netrpc import without_wrapping
 
 INTERVAL_S = 60.0
 SERVER_UP_STAGGER_S = 3.0
@@ -56,6 +57,10 @@ STALE_S = 2.0
 SCALE_FROM = 128
 WRITES_AT_ONCE = 64
 """They reach the leader together, and so share a write to its disk."""
+
+Entry = tuple[str, str]
+"""`service` or `check`, and its ID."""
+NODE: Entry = ("the node", "")
 
 
 def scale(members: int) -> int:
@@ -92,8 +97,45 @@ class AntiEntropy:
         self._latest_ended: asyncio.Event | None = None
         """Set at the end of the sync that carries the latest change."""
         self._is_stalled = False
-        self._has_compared = False
+        self.has_compared = False
         """The first comparison asks the leader: a server that started with us may not have applied its log yet."""
+        self._refusals: dict[Entry, str] = {}
+        self.is_node_denied = False
+        """Whether the last write of the node was refused for its token."""
+
+    def refusals(self) -> dict[str, str]:
+        """What the servers refused when it was last written (`service "web"`, `its node`), and their answer."""
+        self._keep_refusals(lambda entry: True)
+        found = sorted(self._refusals.items(), reverse=True)
+        return {f'{kind} "{name}"' if name else "its node": error for (kind, name), error in found}
+
+    def _keep_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
+        """Forget those of what is no longer there, or does not stay."""
+        for kind, name in list(self._refusals):
+            entry = self._state.services.get(name) if kind == "service" else self._state.checks.get(name)
+            if name and (entry is None or not stays(entry)):
+                del self._refusals[kind, name]
+
+    def _note(self, write: Write, error: RPCError | None) -> None:
+        """What became of a write. Checks that go with their service are not named again."""
+        services, checks = [("service", id_) for id_ in write.services], [("check", id_) for id_ in write.checks]
+        if error is None:
+            for entry in (*services, *checks):
+                self._refusals.pop(entry, None)
+            if write.node:
+                self._node_is_there()
+        elif not write.removes:
+            self.is_node_denied |= write.node and isinstance(error, Refused)
+            of_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
+            named = [NODE] if write.node else services or ([] if of_refused else checks)
+            self._refusals.update(dict.fromkeys(named, without_wrapping(str(error))))
+
+    def _service_of(self, check_id: str) -> str:
+        return check.service_id if (check := self._state.check(check_id)) else ""
+
+    def _node_is_there(self) -> None:
+        self._refusals.pop(NODE, None)
+        self.is_node_denied = False
 
     def changed(self) -> None:
         """Something local has changed."""
@@ -205,7 +247,7 @@ class AntiEntropy:
 
     def _is_joining(self, error: ConsulError) -> bool:
         """Every client starts without servers; a join that fails has its own line."""
-        return isinstance(error, NoServers) and not self._has_compared
+        return isinstance(error, NoServers) and not self.has_compared
 
     async def _sync_full(self) -> None:
         self._is_partial_due = False
@@ -213,13 +255,16 @@ class AntiEntropy:
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
             token=self._agent_token(),
-            allow_stale=self._has_compared,
+            allow_stale=self.has_compared,
             max_stale_duration=duration(STALE_S),
         )
         node, services = await self._remote_services(asked)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, asked)).health_checks or ()
         self._state.compare(node, services, checks)
-        self._has_compared = True
+        self.has_compared = True
+        self._keep_refusals(lambda entry: not entry.in_sync)
+        if self._state.node_in_sync:
+            self._node_is_there()
         await self._write(is_full=True)
 
     async def _remote_services(self, asked: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:
@@ -242,6 +287,8 @@ class AntiEntropy:
             try:
                 await self._write_one(write, is_full)
             except RPCError as error:
+                if type(error) is RPCError:
+                    self._note(write, error)
                 may_be_its_own = type(error) is RPCError or isinstance(error, NotRegistered | Unsent | Disconnected)
                 if write.node or not may_be_its_own:  # the next would fare no better
                     raise
@@ -264,6 +311,7 @@ class AntiEntropy:
             await self._perform(write)
         except Refused as error:
             self._state.accept_denial(write)
+            self._note(write, error)
             # A scheduler logs a token out just before it removes the service. One that stays is met by a full sync.
             say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
             say("Registration blocked by ACLs", write=_name(write), error=str(error))
@@ -272,6 +320,7 @@ class AntiEntropy:
             if not write.removes:
                 raise
         self._state.done(write)
+        self._note(write, None)
         self._tell(write)
 
     async def _perform(self, write: Write) -> None:

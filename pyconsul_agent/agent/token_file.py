@@ -1,18 +1,22 @@
 """`<data_dir>/acl-tokens.json`: the agent's own tokens that were set over HTTP (`acl.enable_token_persistence`).
 
-The names in it are those of 1.10, so that it can be read by what ran here before.
+The names in it are those of 1.10, so that it can be read by what ran here before. Beside it is `recovery.token`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
 
+from pyconsul_agent import patterns
 from pyconsul_agent.acl.own_tokens import NAMES, OwnTokens
 from pyconsul_agent.env.base import Blocking, Files
 from pyconsul_agent.errors import ConfigError
 
 NAME = "acl-tokens.json"
+RECOVERY_NAME = "recovery.token"
+RECOVERY_FORM = patterns.pattern(r"[0-9a-f-]{36}")
 BYTES_MAX = 64 * 1024
 WRITTEN = {
     "replication": "replication",
@@ -39,6 +43,19 @@ def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
         reason = error.strerror if isinstance(error, OSError) else type(error).__name__
         raise ConfigError(f"{path} cannot be read: {reason}; remove it to use the configured tokens") from None
     return {NAMES[name]: secret for name, secret in body.items() if name in NAMES and secret}
+
+
+def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
+    """The secret in `recovery.token`, which is made if it is missing or damaged. Raises OSError.
+
+    It outlasts restarts, so that it is there when the disk is full.
+    """
+    path = f"{data_dir}/{RECOVERY_NAME}"
+    secret = files.read(path, bytes_max=BYTES_MAX).decode("ascii", "replace").strip() if files.exists(path) else ""
+    if not RECOVERY_FORM.fullmatch(secret):
+        secret = uuid()
+        files.write_atomic(path, f"{secret}\n".encode(), mode=0o600)
+    return secret
 
 
 class TokenFile:

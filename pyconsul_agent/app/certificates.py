@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from operator import attrgetter
 
 from pyconsul_agent.env.certificates import Certificate, forbidden_names, read_certificate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import AgentTLS, Material
+from pyconsul_agent.env.tls import AgentTLS, Contexts, Material
 from pyconsul_agent.env.tls_names import covers
+from pyconsul_agent.structs.observations import Lifetime
 
 DAY_S = 86_400.0
 WARNED_DAYS = 28
@@ -27,6 +30,7 @@ class Inspection:
         self._wall_ns = wall_ns
         self._server_name = server_name
         self._read: dict[bytes, Certificate] = {}
+        self._judged: tuple[Contexts, list[Lifetime], list[str]] | None = None
 
     def _certificates(self) -> Iterator[Certificate]:
         used = self._tls.now.certificates
@@ -67,6 +71,37 @@ class Inspection:
         if self._server_name and now.rpc_certificate:
             yield from self._as_server(self._read[now.rpc_certificate])
 
+    def lifetimes(self) -> list[Lifetime]:
+        """Of the certificates, and of the authorities that they depend on."""
+        return self._of_contexts()[0]
+
+    def unfit(self) -> list[str]:
+        """Why peers refuse a certificate at any time."""
+        return self._of_contexts()[1]
+
+    def _of_contexts(self) -> tuple[list[Lifetime], list[str]]:
+        """Worked out once for each reload."""
+        now = self._tls.now
+        if self._judged is None or self._judged[0] is not now:
+            self._judged = now, list(dict.fromkeys(self._lifetimes(now))), list(self._unfit(now))
+        return self._judged[1:]
+
+    def _lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
+        materials = {each.chain[0]: each for each in (now.https_material, now.rpc_material) if each.chain}
+        for own, der in zip(self._certificates(), now.certificates, strict=True):
+            name = "of auto_encrypt" if der == now.issued_certificate else materials[der].settings.cert_file
+            yield Lifetime("certificate", f"Its certificate {name}", own.begins, own.ends, self._warned_s(own))
+        for material in (now.rpc_material, now.https_material):
+            for each in _signers(material):
+                yield Lifetime("ca", f'Its CA "{each.subject}"', each.begins, each.ends, WARNED_DAYS * DAY_S)
+
+    def _unfit(self, now: Contexts) -> Iterator[str]:
+        if now.rpc_material.chain and (names := _forbidden(now.rpc_material)):
+            yield f"the name constraints of its CA forbid names in its certificate: {', '.join(names)}"
+        if self._server_name and now.rpc_certificate and now.rpc_settings.verify_server_hostname:
+            for _, message, pairs in self._as_server(read_certificate(now.rpc_certificate)):
+                yield f"{message} ({pairs['expected']})" if pairs else message
+
     def _as_server(self, certificate: Certificate) -> Iterator[Finding]:
         if not any(covers(name, self._server_name) for name in certificate.names):
             message = "the certificate of this server has not the name that others expect with verify_server_hostname"
@@ -99,3 +134,18 @@ def _forbidden(material: Material) -> list[str]:
         return forbidden_names(material.chain[0], [*material.chain[1:], *material.authorities])
     except ValueError:  # an authority that only OpenSSL reads: the handshakes will tell
         return []
+
+
+def _signers(material: Material) -> Iterator[Certificate]:
+    """Those above its certificate, or without any the last to end of all. Of namesakes the last to end counts."""
+    known: dict[str, Certificate] = {}
+    for der in (*material.chain[1:], *material.authorities):
+        with suppress(ValueError):  # as in `_forbidden`
+            each = read_certificate(der)
+            known[each.subject] = max(each, known.get(each.subject, each), key=attrgetter("ends"))
+    issuer = read_certificate(material.chain[0]).issuer if material.chain else ""
+    if known and issuer not in known:
+        yield max(known.values(), key=attrgetter("ends"))
+    while signer := known.pop(issuer, None):
+        yield signer
+        issuer = signer.issuer

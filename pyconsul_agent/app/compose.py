@@ -18,6 +18,7 @@ from pyconsul_agent.agent.watches import Answer, Watches, understood
 from pyconsul_agent.app import insight, parts, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.files import socket_owner
+from pyconsul_agent.app.findings import Findings
 from pyconsul_agent.app.joins import Joins, missing_servers
 from pyconsul_agent.app.machine import host_document
 from pyconsul_agent.app.metrics import Metrics
@@ -82,7 +83,7 @@ class Agent:
         self._unlock = lock_data_dir(env.files, options.data_dir) if options.data_dir else None
         self.node_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
-        self._own_tokens = parts.make_own_tokens(options, env)
+        self._own_tokens = parts.make_own_tokens(options, env, self._log)
         self._metrics = Metrics(
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
@@ -108,6 +109,11 @@ class Agent:
         )
         self._joins = Joins(options, env, self.delegate, self._log)
         self._make_agent_side()
+        self._findings = Findings(
+            options, env, self.delegate, self._metrics.registry,
+            certificates=self._certificates, tokens=self._own_tokens, sync=self._sync,
+            join_error=lambda: self._joins.lan.error,
+        )  # fmt: skip
         self._make_interfaces()
         poster = HTTPPoster(parts.make_client(env, AgentTLS()))  # the agent's certificate is not for them
         self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)
@@ -151,6 +157,7 @@ class Agent:
             env.uuid,
             tokens,
             parts.make_token_file(options, env, tokens),
+            self._findings.current,
         )
         refusals = parts.make_refusals(env, self._metrics, log)
         gate = Gate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
@@ -205,6 +212,7 @@ class Agent:
         if self._external is not None:
             self._tasks.start(self._external.run(), "external checks")
         self._tasks.start(self._certificates.run(), "certificates")
+        self._tasks.start(self._findings.run(), "findings")
         if options.server and options.connect.enabled and options.presented.servers_cache_roots:
             roots = self._cache.prefetch(CA_ROOTS, DCSpecificRequest(datacenter=options.datacenter))
             self._tasks.start(roots, "first CA roots")

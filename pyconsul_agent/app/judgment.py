@@ -20,6 +20,7 @@ from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_setti
 from pyconsul_agent.app.unsupported import without_effect
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
+from pyconsul_agent.config.validate import NO_START
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.syslog import FACILITIES
 from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable
@@ -61,14 +62,14 @@ def _of_folders(options: Options, files: Files) -> Iterator[str]:
         paths += [(f"addresses.{name}", each.removeprefix("unix://")) for each in used if each.startswith("unix://")]
     for key, path in paths:
         if (folder := posixpath.dirname(path)) and not files.is_dir(folder):
-            yield f"{key}: there is no folder {folder}: no agent starts without it"
+            yield f"{key}: there is no folder {folder}: {NO_START}"
 
 
 def _of_certificates(options: Options, env: Env) -> list[str]:
     rpc, https, _ = tls_settings(options)
     grpc = grpc_tls_settings(options)
     if problems := unreadable(env.files, rpc, https, grpc):
-        return [f"{problem}: no agent starts without it" for problem in problems]
+        return [f"{problem}: {NO_START}" for problem in problems]
     contexts = load_contexts(env.files, rpc, https, is_issued=options.auto_encrypt.tls, grpc=grpc)
     if not contexts.certificates:
         return []

@@ -24,7 +24,7 @@ from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.providers import Providers
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
-from pyconsul_agent.agent.token_file import TokenFile, kept_tokens
+from pyconsul_agent.agent.token_file import TokenFile, kept_tokens, recovery_token
 from pyconsul_agent.app.debug_config import debug_config
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.settings import (
@@ -136,10 +136,16 @@ def make_auto_encrypt(
     )
 
 
-def make_own_tokens(options: Options, env: Env) -> OwnTokens:
+def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
     """The agent's own tokens, with those that were set over HTTP if they are to be kept. Raises ConfigError."""
     keeps = options.acl.enabled and options.acl.enable_token_persistence
-    return OwnTokens(own_secrets(options), kept_tokens(env.files, options.data_dir) if keeps else {})
+    tokens = OwnTokens(own_secrets(options), kept_tokens(env.files, options.data_dir) if keeps else {})
+    if options.acl.enabled and options.data_dir:
+        try:
+            tokens.generated_recovery = recovery_token(env.files, options.data_dir, env.uuid)
+        except OSError as error:
+            log.warn("there is no recovery.token: troubleshoot needs another token", error=str(error))
+    return tokens
 
 
 def make_token_file(options: Options, env: Env, tokens: OwnTokens) -> TokenFile:

@@ -40,7 +40,7 @@ from pyconsul_agent.interfaces.http.server.routes import Family, Route
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
 from pyconsul_agent.interfaces.http.session import Sessions
 from pyconsul_agent.interfaces.http.snapshot import Snapshot
-from pyconsul_agent.interfaces.http.status import Status
+from pyconsul_agent.interfaces.http.status import CurrentFindings, Status
 from pyconsul_agent.interfaces.http.txn import Transactions
 from pyconsul_agent.interfaces.http.ui_internal import InternalUI
 from pyconsul_agent.interfaces.http.virtual_ip import VirtualIPs
@@ -61,11 +61,12 @@ def routes(
     uuid: Callable[[], str],
     tokens: OwnTokens,
     token_file: TokenFile,
+    findings: CurrentFindings,
 ) -> list[Route]:
     """Every route. `own` are the endpoints about the agent itself, whose answers a reload changes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
     families: Sequence[Family] = (
-        Status(delegate, defaults),
+        Status(delegate, defaults, findings),
         KV(delegate, defaults, value_bytes_max=options.limits.kv_max_value_size),
         Changes(delegate, defaults),
         Sessions(delegate, defaults),

@@ -15,7 +15,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.errors import RPCError, RPCRateExceeded, UnknownMember
+from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownMember
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
@@ -34,6 +34,7 @@ from pyconsul_agent.structs.requests import SnapshotRequest, TransferLeaderReque
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.telemetry.instruments import Instruments
+from pyconsul_agent.version import VERSION
 from pyconsul_agent.wire.go.gotypes import format_duration
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ class ClientNode(LanMember):
             datacenter=config.datacenter,
             node_id=config.node_id,
             build=config.build,
+            release=VERSION,
             acls=(ACLS_OFF if config.acl is None else ACLS_ON) if config.has_acls_tag else "",
         )
         shown = client_tags(tags, reconnect_timeout=_reconnect_text(config.reconnect_timeout_s))
@@ -264,6 +266,25 @@ class ClientNode(LanMember):
         )
         reason = "" if self._router.servers else "No known Consul servers"
         return Diagnosis(role="Client", reason=reason, servers=servers)
+
+    def servers_to_call(self) -> Sequence[ServerAddress]:
+        """Whom this agent depends on, the one in use first."""
+        return self._router.servers
+
+    async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """Call one server once, outside the limit on calls. Raises ConsulError."""
+        return await self._pool.probe(server, method, request)
+
+    async def look_up_token(self, secret: str) -> object | None:
+        """The token of a secret as the leader has it now, None if there is none. Raises ConsulError."""
+        from pyconsul_agent.structs.acl_methods import TOKEN_READ  # agents without ACLs never load these
+        from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
+
+        if (server := self._router.first()) is None:
+            raise NoServers
+        datacenter = self._config.datacenter
+        asked = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
+        return (await self._pool.call(server, TOKEN_READ, asked)).token
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         return {

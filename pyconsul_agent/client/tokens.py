@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from hmac import compare_digest
 from typing import TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -39,15 +38,15 @@ class ClientTokens:
 
     def at_once(self, secret: str) -> ResolvedToken | None:
         """See `TokenResolver`."""
-        return self._recovery if self._is_recovery(secret) else self._tokens.at_once(secret)
+        return self._recovery if self._own.is_recovery(secret) else self._tokens.at_once(secret)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """See `TokenResolver`."""
-        return self._recovery if self._is_recovery(secret) else await self._tokens.resolve(secret)
+        return self._recovery if self._own.is_recovery(secret) else await self._tokens.resolve(secret)
 
     async def promptly(self, secret: str) -> ResolvedToken:
         """See `TokenResolver`."""
-        return self._recovery if self._is_recovery(secret) else await self._tokens.promptly(secret)
+        return self._recovery if self._own.is_recovery(secret) else await self._tokens.promptly(secret)
 
     def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
         """See `TokenResolver`."""
@@ -56,11 +55,3 @@ class ClientTokens:
     def is_lasting(self, secret: str) -> bool:
         """See `TokenResolver`."""
         return False
-
-    def _is_recovery(self, secret: str) -> bool:
-        known = self._own.recovery
-        return bool(known) and compare_digest(_raw(secret), _raw(known))
-
-
-def _raw(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")

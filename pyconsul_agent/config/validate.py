@@ -41,6 +41,9 @@ GOSSIP_S_MIN = 0.001
 BOOTSTRAP_EXPECT_1 = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 DOCUMENTATION = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
+NO_START = "no agent starts without it"
+"""The end of a warning about a file or folder that this machine lacks."""
+
 
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
     """Checked and completed options. Raises ConfigError."""

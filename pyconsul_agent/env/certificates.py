@@ -24,6 +24,7 @@ class Certificate:
     ends: float
     for_servers: bool
     for_clients: bool
+    issuer: str = ""
 
 
 def request_certificate(uri: str, names: Sequence[str], addresses: Sequence[str]) -> tuple[str, str]:
@@ -61,6 +62,7 @@ def read_certificate(der: bytes) -> Certificate:
         ends=found.not_valid_after_utc.timestamp(),
         for_servers=any_usage or ExtendedKeyUsageOID.SERVER_AUTH in usages,
         for_clients=any_usage or ExtendedKeyUsageOID.CLIENT_AUTH in usages,
+        issuer=found.issuer.rfc4514_string(),
     )
 
 

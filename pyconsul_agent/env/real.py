@@ -130,6 +130,11 @@ class RealFiles:
     def size(self, path: str) -> int:
         return os.stat(path).st_size
 
+    def space(self, path: str) -> tuple[int, int]:
+        disk = os.statvfs(path)
+        has_inodes = disk.f_favail > 0 or not disk.f_files  # some file systems count none
+        return disk.f_bavail * disk.f_frsize if has_inodes else 0, disk.f_blocks * disk.f_frsize
+
 
 class RealBlocking:
     """`Blocking` on threads."""

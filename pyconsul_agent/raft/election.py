@@ -263,22 +263,26 @@ def _decide(
     address = candidate.decode("utf-8", "replace")
     known = _find(s, candidate_id) if candidate_id else None
     if not candidate or (candidate_id and servers_of(s.latest) and known is None):
-        return _refuse(s, address)  # a vote for nobody would look like none on disk, and could be given twice
+        # A vote for nobody would look like none on disk, and could be given twice.
+        return _deny(s, address, "it is not in the configuration")
     if not request.leadership_transfer and (protected(s, address, now) or bound(s, address, now)):
-        return _refuse(s, address)
+        if not s.leader_address:
+            return _deny(s, address, "the last leader's lease may still run")
+        s.event("raft_vote_refused", candidate=address, leader=s.leader_address)
+        return False, True
     if request.term < s.term:
         return False, True
     if request.term > s.term:
         _catch_up(s, request.term, now)
     if known is not None and known.suffrage != Suffrage.VOTER:
-        return _refuse(s, address)
+        return _deny(s, address, "it is not a voter")
     if s.vote_term == s.term and s.voted_for:
         if s.voted_for == candidate and s.voted_id == candidate_id:
             s.event("raft_duplicate_vote", term=s.term)
             return _log_is_up_to_date(s, request.last_log_term, request.last_log_index), True
         return False, True
     if not _log_is_up_to_date(s, request.last_log_term, request.last_log_index):
-        return _refuse(s, address)
+        return _deny(s, address, "its log is behind ours")
     s.vote_term, s.voted_for, s.voted_id = s.term, candidate, candidate_id
     s.hard_dirty = True
     return True, False
@@ -294,8 +298,8 @@ def _find(s: State, candidate_id: str) -> Server | None:
     return next((server for server in found if server is not None), None)
 
 
-def _refuse(s: State, address: str) -> tuple[bool, bool]:
-    s.event("raft_vote_refused", candidate=address, leader=s.leader_address)
+def _deny(s: State, address: str, reason: str) -> tuple[bool, bool]:
+    s.event("raft_vote_denied", candidate=address, reason=reason)
     return False, True
 
 

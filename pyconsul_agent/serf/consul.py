@@ -39,6 +39,7 @@ class AgentTags:
     protocol: int = 2
     protocol_min: int = 2
     protocol_max: int = 3
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +53,6 @@ class ServerTags(AgentTags):
     read_replica: bool = False
     use_tls: bool = False
     wan_join_port: int = 0
-    presents_later: bool = False
     grpc_port: int = 0
     grpc_tls_port: int = 0
 
@@ -73,8 +73,6 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
         tags["expect"] = str(options.expect)
     if options.read_replica:
         tags |= {"nonvoter": "1", "read_replica": "1"}
-    if options.presents_later:
-        tags[OURS] = "1"
     if options.use_tls:
         tags["use_tls"] = "1"
     ports = zip(GRPC_PORT_TAGS, (options.grpc_port, options.grpc_tls_port), strict=True)
@@ -102,6 +100,7 @@ def _agent_tags(options: AgentTags, role: str) -> dict[str, str]:
         "vsn_min": str(options.protocol_min),
         "vsn_max": str(options.protocol_max),
         "build": options.build,
+        **({OURS: options.release} if options.release else {}),
     }
 
 

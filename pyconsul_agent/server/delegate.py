@@ -6,13 +6,15 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Se
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.errors import NoLeader, RPCError, UnknownMember
+from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError, UnknownMember
 from pyconsul_agent.runtime.gossip.member import LanMember
+from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
 from pyconsul_agent.serf.consul import wan_name
 from pyconsul_agent.server.catalog_rows import CatalogRows
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.diagnosis import LeaderWatch
+from pyconsul_agent.server.directory import address_of, servers_by_id
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.measures import Gauge, ServerMeasures
 from pyconsul_agent.server.metered import MeteredDispatch
@@ -24,7 +26,7 @@ from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.coordinate import COORDINATES
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.diagnosis import Diagnosis
-from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import HISTORY_CHANGES, Method, Where
 from pyconsul_agent.structs.requests import SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
@@ -71,6 +73,7 @@ class ServerDelegate(LanMember):
         self._config = core.config
         self._store = core.store
         self._raft = core.raft
+        self._pool = core.pool
         self._wan = core.wan
         self._datacenters = core.datacenters
         self._dispatcher = dispatcher
@@ -143,6 +146,27 @@ class ServerDelegate(LanMember):
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         return self._leader_watch.diagnosis(brief=brief)
+
+    def servers_to_call(self) -> Sequence[ServerAddress]:
+        """Whom this server depends on: its leader, or without one the other living servers."""
+        leader, config = self._raft.leader_address, self._config
+        others = [
+            info
+            for id_, info in servers_by_id(self._lan.members(), config.datacenter).items()
+            if id_ != config.node_id and info.status is MemberStatus.ALIVE and leader in ("", address_of(info))
+        ]
+        return [ServerAddress(info.name, info.address, info.port, info.datacenter) for info in others]
+
+    async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """Call one server once. Raises ConsulError."""
+        return await self._pool.probe(server, method, request)
+
+    async def look_up_token(self, secret: str) -> object | None:
+        """The token of a secret, None if there is none. Raises ConsulError."""
+        found = await self.tokens.resolve(secret)
+        if found.down_policy:
+            raise NoPathToDatacenter
+        return found
 
     # --- the catalog, for DNS ---------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, ServerTags, server_tags, wan_name, wan_rules
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.telemetry.net_meters import GossipMeter
+from pyconsul_agent.version import VERSION
 
 
 def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:
@@ -16,7 +17,7 @@ def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> 
     tags = ServerTags(
         datacenter=config.datacenter, node_id=config.node_id, build=config.build, port=config.rpc_port,
         bootstrap=config.bootstrap, expect=config.expect, wan_join_port=config.wan_port, use_tls=config.has_ca,
-        acls=ACLS_OFF if config.acl is None else ACLS_ON, presents_later=config.presented.is_later,
+        acls=ACLS_OFF if config.acl is None else ACLS_ON, release=VERSION,
         grpc_port=config.grpc_port, grpc_tls_port=config.grpc_tls_port,
     )  # fmt: skip
     lan = lan_pool(config, env, log, meter, server_tags(tags))

@@ -49,6 +49,7 @@ class ServerMeasures:
         self._sessions = sessions
         self._datacenter = datacenter
         self._committed = 0
+        self._has_judged = False
 
     def read(self) -> Iterator[Gauge]:
         """Every gauge."""
@@ -75,9 +76,10 @@ class ServerMeasures:
         self._committed = raft.commit_index
         yield "raft.peers", len(raft.configuration()[0].servers), {}
         yield "server.isLeader", float(raft.is_leader), {}
-        standings = self._standings()
-        if raft.is_leader and standings:
-            yield "autopilot.healthy", float(all(each.healthy for each in standings.values())), {}
+        standings = self._standings() if raft.is_leader else {}
+        had_judged, self._has_judged = self._has_judged, bool(standings)
+        if standings or had_judged:  # zeros once, or what a former leader saw would stay on show
+            yield "autopilot.healthy", float(bool(standings) and all(each.healthy for each in standings.values())), {}
             yield "autopilot.failure_tolerance", failure_tolerance(standings.values()), {}
         if raft.is_leader:
             yield "session_ttl.active", self._sessions(), {}

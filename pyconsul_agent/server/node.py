@@ -42,6 +42,7 @@ from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.measures import ServerMeasures
 from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
+from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.seams import HTTPCall
@@ -109,6 +110,11 @@ class ServerNode(ServerDelegate):
             expect=config.expect if config.expect > 1 else 0,
             datacenter=config.datacenter, own_name=config.node_name, members=core.lan.members,
         )  # fmt: skip
+
+        def diverging() -> tuple[str, ...]:
+            return divergence(core.datacenters.servers_in(config.datacenter), core.store, config.presented)
+
+        self.observer = ServerObserver(core, lambda: autopilot.standings, diverging)
         super().__init__(
             core,
             dispatcher,
@@ -119,8 +125,7 @@ class ServerNode(ServerDelegate):
                 datacenter=config.datacenter,
             ),
             LeaderWatch(
-                lambda: facts_of(core, self._bootstrapper.expect, self._search.names()), env.clock, log,
-                lambda: divergence(core.datacenters.servers_in(config.datacenter), core.store, config.presented),
+                lambda: facts_of(core, self._bootstrapper.expect, self._search.names()), env.clock, log, diverging
             ),
             access.tokens,
         )  # fmt: skip

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 SECTOR_BYTES = 512
+DISK_BYTES = 20 << 30
 TEMPORARY_SUFFIX = ".tmp"
 
 
@@ -81,6 +82,8 @@ class SimDisk:
         self.store: dict[str, object] = {}
         self.on_crash: list[Callable[[random.Random], None]] = []
         self.full = False
+        self.free_bytes = DISK_BYTES // 2
+        """What it says it has left; writes do not change it."""
         self.crashes = 0
         self._random = rng
         self._names: dict[str, Inode] = {}
@@ -335,3 +338,6 @@ class SimFiles:
 
     def size(self, path: str) -> int:
         return len(self._disk.inode(self._normal(path)).data)
+
+    def space(self, path: str) -> tuple[int, int]:
+        return 0 if self._disk.full else self._disk.free_bytes, DISK_BYTES

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from pyconsul_agent import patterns
 from pyconsul_agent.structs.base import later, struct, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
 """It is broken; it will break; it could not be observed."""
+ERROR_CLASS = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
+"""What a `Reason` has in front of a failed dial, for the log."""
 
 
 @struct

@@ -10,7 +10,7 @@ from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import record
 
 OURS = "pyconsul"
-"""A tag of our servers that present a later version."""
+"""The tag with our release. Earlier releases have "1" there, on servers that present a later version, or no tag."""
 
 
 class MemberStatus(enum.IntEnum):
@@ -43,6 +43,12 @@ class Member:
     delegate_min: int = 2
     delegate_max: int = 5
     delegate_current: int = 4
+
+
+def release_of(member: Member) -> str:
+    """Which release of ours a member runs; empty for Consul, and for the releases that do not say."""
+    release = member.tags.get(OURS, "")
+    return "" if release == "1" else release
 
 
 class MemberEventKind(enum.Enum):

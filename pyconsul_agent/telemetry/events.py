@@ -322,6 +322,13 @@ _EVENTS: dict[str, Template] = {
         "rejecting vote request since we have a leader",
         pairs={"from": "candidate", "leader": "leader"},
     ),
+    "raft_vote_denied": _simple(
+        INFO,
+        "Rejecting vote from {candidate} since {reason}",
+        _RAFT,
+        "rejecting vote request",
+        pairs={"from": "candidate", "reason": "reason"},
+    ),
     "raft_duplicate_vote": _simple(
         INFO,
         "Duplicate RequestVote for same term: {term}",

@@ -24,6 +24,7 @@ _USAGE = (
 )
 GAUGES = _all(
     "gauge",
+    ("agent.findings", "ours: what `/v1/status/diagnosis` lists, labels kind and severity; 0 after the cure"),
     ("autopilot.failure_tolerance", "voters that may fail before the quorum is lost; on the leader"),
     ("autopilot.healthy", "1 when autopilot holds every server for healthy; on the leader"),
     ("memberlist.health.score", "our own health in gossip, 0 is best; of the LAN pool"),

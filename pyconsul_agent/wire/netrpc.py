@@ -253,6 +253,11 @@ def call_failed(text: str) -> str:
     return CALL_PREFIX + text
 
 
+def without_wrapping(text: str) -> str:
+    """The cause in what `call_failed` or `dial_failed` have worded."""
+    return text.replace(CALL_PREFIX, "").removeprefix(dial_failed(""))
+
+
 def dial_failed(text: str) -> str:
     """As the pool words a connection that could not be made."""
     return f"{UNSENT_PREFIX}failed to get conn: {text}"

@@ -11,6 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER = "server.dc1.consul"
 DAY = datetime.timedelta(days=1)
+TEN_YEARS = (-3650 * DAY, 3650 * DAY)
 
 
 def ed25519_key():
@@ -32,12 +33,12 @@ def rsa_key():
 class Authority:
     """Signs certificates, all with keys of one kind. `signed_by` makes it an intermediate one."""
 
-    def __init__(self, name="Test CA", *, signed_by=None, make_key=ed25519_key, permitted=()):
+    def __init__(self, name="Test CA", *, signed_by=None, make_key=ed25519_key, permitted=(), valid=TEN_YEARS):
         self._make_key = make_key
         self.key = make_key()
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         issuer = signed_by or self
-        builder = _builder(self.name, issuer.name, self.key, (-3650 * DAY, 3650 * DAY))
+        builder = _builder(self.name, issuer.name, self.key, valid)
         usage = x509.KeyUsage(*[False] * 5, key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False)
         builder = builder.add_extension(usage, critical=True)
         if permitted:

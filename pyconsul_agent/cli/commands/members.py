@@ -36,6 +36,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         query["filter"] = expression
     if context.on("wan"):
         query["wan"] = "1"
+    if context.on("detailed"):
+        query["release"] = "1"  # compat: our agents' tag `pyconsul`
     members = context.api().read("Error retrieving members", "/v1/agent/members", query)
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
     if not shown:

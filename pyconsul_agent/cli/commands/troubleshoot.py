@@ -1,36 +1,42 @@
-"""`troubleshoot`: is this agent in its cluster, and if not, why? One line per fault, with what to do.
+"""`troubleshoot`: what is wrong with this agent and its cluster, where, since when, and what to do.
 
-`faults_of` judges what was seen; the rest asks the agent, and dials the members that it was told to join.
+The findings are the agent's. `faults_of` adds why it is not in its cluster, from what only the command can see: it
+dials the members that the agent was told to join, and reads the catalog with the caller's token.
 """
 
 from __future__ import annotations
 
-import re
+import json
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import field, replace
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
 from pyconsul_agent.hostport import split
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
+from pyconsul_agent.structs.member import OURS
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 ALIVE = 1
 DIAL_S = 2.0
 PAUSE_S = 0.25
+SETTLE_S = 6.0
+PASSING_KINDS = ("agent-silent", "not-observed")
+NO_CALLS = ("certificate-refused", "servers-unreachable")
+"""An agent with such a finding would hold each further request for seconds."""
 UDP = "udp://"
 ID_CONFLICT = "has conflicting node ID"
-ERROR_CLASS = re.compile(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
-"""What an agent's reason has in front of a failed dial, for its log."""
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "give a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
-    "an agent that reaches no server knows only its acl.tokens.agent_recovery"
+    "on the agent's machine -data-dir needs none, and works without servers"
 )
 
 
@@ -64,6 +70,10 @@ class Seen:
     is_follower: bool = False
     divergence: Sequence[str] = ()
     """Why the servers hold different states, or may come to."""
+    findings: Sequence[Mapping[str, str]] | None = None
+    """None if the agent tells none."""
+    releases: Mapping[str, str] = field(default_factory=dict)
+    """What each living member runs."""
 
 
 def faults_of(seen: Seen) -> list[str]:
@@ -78,7 +88,10 @@ def faults_of(seen: Seen) -> list[str]:
     if not seen.leader:
         faults += _twins(seen, is_alone=not others)
         unknown = "the servers do not say why" if seen.is_server else "run this command on a server to see why"
-        faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
+        if not any(each["Severity"] == CRITICAL and each["Node"] in ("", seen.name) for each in seen.findings or ()):
+            faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
+        return faults
+    if seen.is_refused and seen.findings is not None:  # they tell whether it is registered
         return faults
     if seen.is_refused:
         return [f"its leader is {seen.leader}, but the servers do not know the token: the catalog was not checked"]
@@ -139,9 +152,12 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
     told = api.get("/v1/agent/self").expect_ok().json()
     config, debug = told["Config"], told.get("DebugConfig") or {}
     name = config["NodeName"]
-    members = {one["Name"]: one["Status"] for one in api.get("/v1/agent/members").expect_ok().json()}
+    listed = api.get("/v1/agent/members", {"release": "1"}).expect_ok().json()
+    members = {one["Name"]: one["Status"] for one in listed}
     diagnosis = _or_none(api, "/v1/status/diagnosis") or {}
-    leader = _or_none(api, "/v1/status/leader") or ""
+    living = [one for one in listed if one["Status"] == ALIVE and "Release" in diagnosis]
+    is_cut_off = any(each["Kind"] in NO_CALLS and each["Node"] == name for each in diagnosis.get("Findings") or ())
+    leader = "" if is_cut_off else _or_none(api, "/v1/status/leader") or ""
     nodes = api.get("/v1/catalog/nodes") if leader else None
     rows = nodes.json() if nodes and nodes.status == 200 else []
     checks = (_or_none(api, f"/v1/health/node/{name}") or []) if leader else []
@@ -165,7 +181,17 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         is_refused=nodes is not None and nodes.status == 403,
         is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
+        findings=diagnosis.get("Findings"),
+        releases={one["Name"]: _release(one.get("Tags") or {}) for one in living},
     )
+
+
+def _release(tags: Mapping[str, str]) -> str:
+    build = tags.get("build", "")
+    if OURS in tags:
+        return f"pyconsul {tags[OURS]}"
+    # Consul's build has a revision after the colon.
+    return "an earlier pyconsul" if build.endswith(":") else f"Consul {build.partition(':')[0]}"
 
 
 def _or_none(api: API, path: str) -> Any:
@@ -205,33 +231,110 @@ def dns_fault(seen: Seen) -> str:
     return f"but its DNS at {seen.dns} does not know it: {wrong} for {name}{hint}" if wrong else ""
 
 
+# --- judging and telling ------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """`seen` is None if the agent told nothing. `faults` are the command's own, and count as critical."""
+
+    seen: Seen | None
+    faults: Sequence[str]
+    findings: Sequence[Mapping[str, str]] = ()
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the command fails."""
+        return bool(self.faults) or any(each["Severity"] == CRITICAL for each in self.findings)
+
+
+def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
+    """What the agent tells the first of these clients that it does not refuse."""
+    faults: list[str] = []
+    for api in apis:
+        try:
+            seen = look(api, dial)
+        except APIError as error:
+            if not error.status:
+                return Outcome(None, [_silent(error)])
+            faults = [_silent(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
+        else:
+            return Outcome(seen, faults_of(seen), _findings_of(seen))
+    return Outcome(None, faults)
+
+
+def _findings_of(seen: Seen) -> Sequence[Mapping[str, str]]:
+    if seen.findings is not None:
+        return seen.findings
+    summary = "It tells no findings, so certificates, tokens, clocks and disks were not checked."
+    unknown = _finding("agent-unobserved", UNKNOWN, seen.name, summary, "Read its log, or upgrade it to this release.")
+    return [unknown, *(_finding("divergence", WARNING, "", line) for line in seen.divergence)]
+
+
+def _finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:
+    since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    return {"Kind": kind, "Severity": severity, "Node": node, "Summary": summary, "Since": since, "Action": action}
+
+
+def tell(context: Context, outcome: Outcome) -> int:
+    """Print an outcome as text; the exit code."""
+    seen = outcome.seen
+    if seen is not None and not outcome.faults and seen.leader:
+        alive = sum(state == ALIVE for state in seen.members.values())
+        context.say(f"{seen.name} is in a cluster of {alive}, its leader is {seen.leader}")
+    releases = seen.releases if seen else {}
+    for release in sorted(set(releases.values())):
+        context.say(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
+    for each in outcome.findings:
+        where = each["Node"] or "the cluster"
+        context.complain(f"{each['Severity']}: {where}: {each['Kind']} since {each['Since']}")
+        for line in filter(None, (each["Summary"], each["Action"])):
+            context.complain(f"    {line}")
+    for fault in outcome.faults:
+        context.complain(fault)
+    if not outcome.faults and not outcome.findings:
+        context.say("all is well")
+    return int(outcome.is_broken)
+
+
+def _tell_json(context: Context, outcome: Outcome) -> int:
+    seen = outcome.seen
+    name = seen.name if seen else ""
+    own = [_finding("not-in-cluster" if seen else "no-answer", CRITICAL, name, fault) for fault in outcome.faults]
+    findings = sorted([*outcome.findings, *own], key=lambda each: each["Severity"] != CRITICAL)
+    releases = dict(seen.releases) if seen else {}
+    document = {"Node": name, "Leader": seen.leader if seen else "", "Releases": releases, "Findings": findings}
+    context.say(json.dumps(document, indent=4))
+    return int(outcome.is_broken)
+
+
+def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
+    """Until nothing is broken, and then briefly for what is unknown only because an agent has just started."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        outcome = examine(apis(), dial_member)
+        if not outcome.is_broken:
+            is_settling = any(each["Kind"] in PASSING_KINDS for each in outcome.findings)
+            deadline = min(deadline, time.monotonic() + (SETTLE_S if is_settling else 0.0))
+        if time.monotonic() >= deadline:
+            return outcome
+        time.sleep(PAUSE_S)
+
+
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Exit code 0 when the agent is in a cluster with a leader, 1 when not."""
+    """Exit code 1 when something is broken, else 0."""
     if arguments:
         return context.complain("Too many arguments (expected 0)")
-    api, deadline = context.api(), time.monotonic() + seconds(parse_duration(context.text("wait")))
-    while True:
-        try:
-            seen = look(api, dial_member)
-            faults = faults_of(seen)
-        except APIError as error:
-            seen, faults = None, [_silent(error)]
-            if error.status == 403:
-                faults.append(ACL_ADVICE)
-        if seen is not None and not faults:
-            alive = sum(state == ALIVE for state in seen.members.values())
-            context.say(f"{seen.name} is in a cluster of {alive}, its leader is {seen.leader}")
-            if wrong := dns_fault(seen):
-                context.complain(wrong)
-            break
-        if time.monotonic() >= deadline:
-            break
-        time.sleep(PAUSE_S)
-    for fault in faults:
-        context.complain(fault)
-    for finding in seen.divergence if seen else ():
-        context.complain(f"divergence: {finding}")
-    return 1 if faults else 0
+    if (form := context.text("format")) not in ("pretty", "json"):
+        return context.complain(f"Invalid format {form!r}: it is pretty or json")
+    problems: list[str] = []
+    outcome = _awaited(lambda: clients(context, problems), seconds(parse_duration(context.text("wait"))))
+    if ACL_ADVICE in outcome.faults:
+        outcome = replace(outcome, faults=[*outcome.faults, *dict.fromkeys(problems)])
+    if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
+        summary = f"It is in the cluster, {wrong}"
+        outcome = replace(outcome, findings=[*outcome.findings, _finding("dns-failing", WARNING, seen.name, summary)])
+    return (_tell_json if form == "json" else tell)(context, outcome)
 
 
 def _silent(error: APIError) -> str:
@@ -242,9 +345,14 @@ def _silent(error: APIError) -> str:
 
 TROUBLESHOOT = Command(
     "consul troubleshoot [options]",
-    "Tells whether the agent is in a cluster that has a leader, and if not, why: one line per fault, and exit code 1. "
-    "In a cluster it also asks the agent's DNS for the agent itself. Run it on the agent's host.",
+    "Tells what is wrong with the agent and its cluster, where, since when and what to do, and each agent's release. "
+    "The exit code is 1 if something is broken; what will break or could not be observed is printed and leaves it 0. "
+    "It also asks the agent's DNS for the agent itself. Run it on the agent's host.",
     run,
-    (Flag("wait", "duration", "How long to wait for the agent to get there.", "0"),),
+    (
+        DATA_DIR,
+        Flag("format", "string", "Output format: pretty or json.", "pretty"),
+        Flag("wait", "duration", "How long to wait until nothing is broken.", "0"),
+    ),
     groups="C",
 )

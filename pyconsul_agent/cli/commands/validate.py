@@ -14,6 +14,8 @@ from pyconsul_agent.errors import ConfigError
 if TYPE_CHECKING:
     from pyconsul_agent.config.options import Options
 
+VALID_ELSEWHERE = "The configuration has no mistake, but no agent starts with it until what is missing above is there."
+
 
 def warnings_of(context: Context, paths: Sequence[str], config_format: str) -> list[str]:
     """The warnings about a configuration that is valid. Raises ConfigError."""
@@ -35,7 +37,9 @@ def judged(context: Context, paths: Sequence[str], config_format: str, **assumed
 
 
 def run(context: Context, paths: Sequence[str]) -> int:
-    """Say whether the files are valid."""
+    """Say whether the files are valid. A file or folder that another machine may have leaves the exit code 0."""
+    from pyconsul_agent.config.validate import NO_START
+
     if not paths:
         return context.complain("Must specify at least one config file or directory")
     with failing("Config validation failed", ConfigError):
@@ -43,7 +47,8 @@ def run(context: Context, paths: Sequence[str]) -> int:
     if not context.on("quiet"):
         for warning in warnings:
             context.complain(warning)
-        context.say("Configuration is valid!")
+        is_stopped = any(warning.endswith(NO_START) for warning in warnings)
+        context.say(VALID_ELSEWHERE if is_stopped else "Configuration is valid!")
     return 0
 
 

@@ -145,7 +145,9 @@ class AgentEndpoints(Handlers):
             members, total = [member for member in known if rights.node_read(member.name)], len(known)
         # compat: Consul's order is random. Here those that are not alive come first, then as the pool lists them.
         ordered = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)
-        response = self._json(filtered(request, AgentMember, [member_json(member) for member in ordered]), request)
+        with_release = bool(request.query.get("release"))
+        rows = [member_json(member, with_release=with_release) for member in ordered]
+        response = self._json(filtered(request, AgentMember, rows), request)
         response.headers.update(filtered_headers(request, self._defaults, len(members), total))
         return response
 

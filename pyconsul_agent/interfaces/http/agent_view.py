@@ -9,7 +9,7 @@ from dataclasses import replace
 from pyconsul_agent.structs.base import struct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.member import OURS, Member
+from pyconsul_agent.structs.member import OURS, Member, release_of
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -36,14 +36,14 @@ class AgentMember:
     delegate_cur: int = wire("DelegateCur", default=0)
 
 
-def member_json(member: Member) -> AgentMember:
-    """A member of a pool as it is shown: without the tag by which our servers know each other."""
+def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
+    """A member of a pool as it is shown: with the tag of our release only if that is asked for."""
     tags = member.tags
     return AgentMember(
         name=member.name,
         addr=member.address,
         port=member.port,
-        tags={name: text for name, text in tags.items() if name != OURS} if OURS in tags else tags,
+        tags=tags if with_release and release_of(member) else {key: tags[key] for key in tags if key != OURS},
         status=int(member.status),
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

@@ -1,9 +1,9 @@
-"""`/v1/status/`: the leader, the raft peers, and (ours) why there is no leader."""
+"""`/v1/status/`: the leader, the raft peers, and (ours) what is wrong."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from time import gmtime, strftime
 from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE
@@ -12,9 +12,12 @@ from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING, Diagnosis, Finding
+from pyconsul_agent.structs.diagnosis import Diagnosis, Finding
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS
 from pyconsul_agent.version import VERSION
+
+CurrentFindings = Callable[[Callable[[str], bool]], Awaitable[tuple[Finding, ...]]]
+"""The findings for somebody who may read such nodes."""
 
 
 class DiagnosingCaller(Caller, Protocol):
@@ -24,9 +27,10 @@ class DiagnosingCaller(Caller, Protocol):
 
 
 class Status:
-    """The handlers. Neither needs a token."""
+    """The handlers. Only the diagnosis needs a token."""
 
-    def __init__(self, caller: DiagnosingCaller, defaults: Defaults) -> None:
+    def __init__(self, caller: DiagnosingCaller, defaults: Defaults, findings: CurrentFindings) -> None:
+        self._findings = findings
         self._caller = caller
         self._defaults = defaults
 
@@ -48,24 +52,7 @@ class Status:
         return json_response(reply or [], request, pretty=self._defaults.pretty)
 
     async def diagnosis(self, request: Request) -> Response:
-        """Why there is no leader, as far as this agent can see. Our own route."""
-        known = self._caller.diagnosis()
-        since = strftime("%Y-%m-%dT%H:%M:%SZ", gmtime())
-        found = [
-            Finding(kind="divergence", severity=WARNING, summary=line, since=since, action="See the manual.")
-            for line in known.divergence
-        ]
-        if known.reason:
-            found.insert(
-                0,
-                Finding(
-                    kind="no-leader",
-                    severity=CRITICAL,
-                    summary=f"There is no leader: {known.reason}.",
-                    since=since,
-                    action="Start the servers that are missing.",
-                ),
-            )
-        return json_response(
-            replace(known, release=VERSION, findings=tuple(found)), request, pretty=self._defaults.pretty
-        )
+        """What is wrong with this agent and its cluster, and why there is no leader. Our own route."""
+        findings = await self._findings(lambda node: request.who is None or request.rights.node_read(node))
+        known = replace(self._caller.diagnosis(), release=VERSION, findings=findings)
+        return json_response(known, request, pretty=self._defaults.pretty)

@@ -16,6 +16,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
 from pyconsul_agent.runtime.gossip.options import GossipOptions
+from pyconsul_agent.runtime.gossip.reports import REPORT_TYPE
 from pyconsul_agent.runtime.gossip.snapshot_file import SnapshotFile
 from pyconsul_agent.runtime.gossip.streams import GossipStreams, Spawn
 from pyconsul_agent.runtime.gossip.twins import TwinWatch
@@ -80,8 +81,12 @@ class GossipDriver:
         spawn: Spawn,
         reconnect: Callable[[Reconnect], None],
         quit: Callable[[], None],
+        report: Callable[[bytes], None],
     ) -> None:
-        """`reconnect` begins to try a failed member; `quit` ends the pool, whose name another has won."""
+        """`reconnect` begins to try a failed member; `quit` ends the pool, whose name another has won.
+
+        `report` takes the messages of `reports`.
+        """
         self.datagrams: Datagrams | None = None
         self.subscriptions: list[Subscription] = []
         self.streams = GossipStreams(
@@ -110,6 +115,7 @@ class GossipDriver:
         self._spawn = spawn
         self._reconnect = reconnect
         self._quit = quit
+        self._report = report
         self._packets: list[tuple[bytes, Address]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._lag_told = 0.0  # of the timer that is set now
@@ -270,6 +276,8 @@ class GossipDriver:
                 self._waiting.broadcast(ticket, timed_out)
             case LogLine():
                 self._write_log(effect)
+            case Deliver(data, _) if data.startswith(REPORT_TYPE):
+                self._report(data)
             case _:
                 if isinstance(effect, PingComplete):
                     self._meter.probed(effect.rtt_s)

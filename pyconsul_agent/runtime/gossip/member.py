@@ -93,6 +93,7 @@ class LanMember:
     ) -> None:
         """`is_settled` tells whether a server has a leader, or a client a server."""
         self._lan = lan
+        self.reports = lan.reports
         options = SearchOptions(
             own_id=config.node_id, datacenter=config.datacenter, address=(config.advertise, config.lan_port),
             is_server=self.is_server, data_dir=config.data_dir, joins=config.joins, on_network=config.search_network,
@@ -109,6 +110,9 @@ class LanMember:
     @property
     def gossip_encrypted(self) -> bool:
         return self._lan.is_encrypted
+
+    def wrong_keys(self) -> Mapping[str, str]:
+        return self._lan.wrong_keys()
 
     @property
     def looks_for_others(self) -> bool:

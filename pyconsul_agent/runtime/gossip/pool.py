@@ -23,6 +23,7 @@ from pyconsul_agent.runtime.gossip.driver import GossipDriver
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
 from pyconsul_agent.runtime.gossip.options import GossipOptions
 from pyconsul_agent.runtime.gossip.rejoin import rejoin
+from pyconsul_agent.runtime.gossip.reports import Reports
 from pyconsul_agent.runtime.gossip.snapshot_file import SnapshotFile
 from pyconsul_agent.runtime.gossip.waiting import Waiting
 from pyconsul_agent.serf import keys
@@ -64,7 +65,8 @@ class GossipPool:
         )
         self._snapshot_file = SnapshotFile(env.files, env.blocking, log, options.snapshot_path, wrote=meter.wrote)
         self._waiting = Waiting()
-        self._driver = GossipDriver(
+        self.reports = Reports(options.name, env.clock, log, member=self.member, send=self._send_report)
+        self._driver: GossipDriver = GossipDriver(
             env,
             log,
             options,
@@ -75,6 +77,7 @@ class GossipPool:
             spawn=self._spawn,
             reconnect=lambda order: self._spawn(self._reconnect(order)),
             quit=self._stopping.set,
+            report=self.reports.receive,
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._group: asyncio.TaskGroup | None = None
@@ -335,6 +338,10 @@ class GossipPool:
         self._driver.perform(now)
         return answered
 
+    def _send_report(self, to: Address, data: bytes) -> None:
+        self._driver.swim.send_user(to, data)
+        self._driver.perform(self._now())
+
     def set_keyring(self, keyring: Keyring) -> None:
         """Use other keys from now on; a pool without encryption cannot get one while it runs."""
         if not self._seal.is_on:
@@ -403,6 +410,10 @@ class GossipPool:
     def keyring(self) -> Keyring | None:
         """The keys in use."""
         return self._seal.keyring
+
+    def wrong_keys(self) -> dict[str, str]:
+        """The hosts whose last stream could not be read for its key, recently, and why."""
+        return self._driver.streams.wrong_keys()
 
     def members(self) -> list[Member]:
         """All members known, self, failed and left ones too, by name."""

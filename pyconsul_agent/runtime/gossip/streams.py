@@ -25,6 +25,9 @@ from pyconsul_agent.wire.gossip import Address, StreamMessage
 from pyconsul_agent.wire.gossip_crypto import StreamRefused
 from pyconsul_agent.wire.gossip_stream import error_reply
 
+WRONG_KEYS_MAX = 8
+WRONG_KEY_KEPT_S = 70.0
+"""Two attempts of an agent that tries to join."""
 READ_BYTES = 64 * 1024
 OPENED_MAX = 128
 """Streams that we have open at one time; further ones fail at once."""
@@ -60,6 +63,19 @@ class GossipStreams:
         self._answer = answer
         self._accepted = Shares(PUSH_PULL_STREAMS_MAX)
         self._opened = 0
+        self._wrong_keys: dict[str, tuple[str, float]] = {}
+
+    def wrong_keys(self) -> dict[str, str]:
+        """The hosts whose last stream could not be read for its key, recently, and why."""
+        oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
+        return {host: reason for host, (reason, at) in sorted(self._wrong_keys.items()) if at > oldest}
+
+    def _note_key(self, host: str, refusal: str) -> None:
+        self._wrong_keys.pop(host, None)
+        if refusal:
+            if len(self._wrong_keys) >= WRONG_KEYS_MAX:
+                del self._wrong_keys[next(iter(self._wrong_keys))]
+            self._wrong_keys[host] = refusal, asyncio.get_running_loop().time()
 
     # --- streams that peers open --------------------------------------------------------------------------------
 
@@ -94,9 +110,11 @@ class GossipStreams:
         try:
             message = await self._read(reader, opened=False)
         except StreamRefused as refused:
+            self._note_key(peer[0], refused.reason)
             self._write(writer, error_reply(refused), opens=False)
             await writer.drain()
             raise
+        self._note_key(peer[0], "")
         answer = self._answer(message, peer)
         if answer is not None:
             self._write(writer, answer, opens=False)

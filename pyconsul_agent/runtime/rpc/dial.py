@@ -17,6 +17,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.wire.netrpc import FirstByte
 
 DIAL_TIMEOUT_S = 10.0
+REFUSAL_S = 0.5
 
 
 class ServerDialer:
@@ -70,3 +71,20 @@ class ServerDialer:
             raise DialError("TLS is not configured")
         streams[1].write(bytes([protocol]))
         return streams
+
+    async def refusal(self, host: str, port: int, datacenter: str) -> str:
+        """Why a server refuses this agent's certificate; empty if it does not say so at once. Raises NetError.
+
+        From TLS 1.3 on that comes after the handshake, so a call only sees its connection end.
+        """
+        if self._tls.now.rpc_calls is None:
+            return ""
+        reader, writer = await self.open(FirstByte.CONSUL, host, port, datacenter=datacenter)
+        try:
+            async with timeout(REFUSAL_S):
+                await reader.read(1)
+        except OSError as error:
+            return reason if (reason := tls_reason(error)).startswith("remote error") else ""
+        finally:
+            writer.transport.abort()
+        return ""

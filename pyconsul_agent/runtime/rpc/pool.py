@@ -15,7 +15,7 @@ from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, RPCError
+from pyconsul_agent.errors import ConnectionLost, DecodeError, Disconnected, NetError, RPCError
 from pyconsul_agent.runtime.rpc.decoded_replies import EQUAL_BYTES_MIN, DecodedReplies, EqualReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
@@ -139,6 +139,15 @@ class RPCPool:
         if isinstance(outcome, RPCError):
             raise RPCError(str(outcome))  # each asker has a traceback of its own
         return outcome
+
+    async def probe(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """As `call`, but a connection that ends is followed by the question why. Raises RPCError or NetError."""
+        try:
+            return await self.call(server, method, request)
+        except Disconnected:
+            if refusal := await self._dialer.refusal(server.host, server.port, server.datacenter):
+                raise RPCError(refusal) from None
+            raise
 
     def open_session(self, server: ServerAddress) -> ServerSession | None:
         """The session to `server`, unless it would have to be dialed."""

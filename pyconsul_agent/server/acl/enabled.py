@@ -17,6 +17,7 @@ from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.acl.resolver import Primary, ServerTokens, StoredLinks
 from pyconsul_agent.server.acl.validators import Validators
 from pyconsul_agent.server.acl.web import Web
+from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import address_of
@@ -49,6 +50,7 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
         store, raft, log,
         is_primary=config.is_primary, initial_management=settings.initial_management, presented=config.presented,
         uuid=env.uuid, wall_ns=env.clock.wall_ns, servers=lambda: core.directory.lan_servers,
+        agreed_ns=AgreedTime(env.clock, lambda: server_clocks(core.lan), log).now_ns,
     )  # fmt: skip
 
     refused = Refusals(log, core.meters.refused, env.clock)

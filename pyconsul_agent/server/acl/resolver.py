@@ -195,7 +195,7 @@ class ServerTokens:
         return self._store.tables.acl_tokens.get(raw(effective_secret(secret)))
 
     def _look_up(self, secret: str) -> ResolvedToken | None:
-        if secret and compare_digest(raw(secret), raw(self._own.recovery)):
+        if self._own.is_recovery(secret):
             return self._recovery
         if self._is_server_token(secret):
             return ResolvedToken(MANAGE, alias=SERVER_TOKEN)

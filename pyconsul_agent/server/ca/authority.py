@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -56,7 +56,10 @@ class Authority:
         config: ServerConfig,
         env: Env,
         log: Log,
+        agreed_ns: Callable[[], int],
     ) -> None:
+        """`agreed_ns` is the time by which old roots are forgotten."""
+        self._agreed_ns = agreed_ns
         self._tables = tables
         self._primary = primary
         self._http = http
@@ -167,7 +170,7 @@ class Authority:
     async def _prune(self) -> None:
         """Forget roots that have been inactive for twice the life of a leaf."""
         (index, roots), (_, _, provider) = self._tables.roots(), self.active()
-        before = self.now() - 2 * seconds(provider.settings.leaf_ttl)
+        before = self._agreed_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
         kept = tuple(
             root
             for root in roots

@@ -9,6 +9,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.tables import CATables
@@ -57,7 +58,9 @@ class CADuty:
         """What changes the CA."""
         from pyconsul_agent.server.ca.authority import Authority
 
-        return Authority(self._tables, self._primary, self._http, self._core.config, self._core.env, self._log)
+        core = self._core
+        agreed = AgreedTime(core.env.clock, lambda: server_clocks(core.lan), self._log)
+        return Authority(self._tables, self._primary, self._http, core.config, core.env, self._log, agreed.now_ns)
 
     @cached_property
     def signing(self) -> Signing:

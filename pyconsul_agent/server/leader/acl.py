@@ -11,7 +11,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.endpoints.acl.tokens import management_token
+from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_NAMES, deletion_mark, management_token
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import acl, acl_reads
@@ -56,9 +56,13 @@ class ACLDuties:
         presented: Presented,
         uuid: Callable[[], str],
         wall_ns: Callable[[], int],
+        agreed_ns: Callable[[], int],
         servers: Callable[[], Iterable[ServerInfo]] = tuple,
     ) -> None:
-        """`initial_management` is the secret of the first management token, empty if it is not chosen."""
+        """`initial_management` is the secret of the first management token, empty if it is not chosen.
+
+        `agreed_ns` is the time by which tokens are deleted.
+        """
         self._store = store
         self._proposer = proposer
         self._log = log
@@ -68,6 +72,7 @@ class ACLDuties:
         self._uuid = uuid
         self._servers = servers
         self._wall_ns = wall_ns
+        self._agreed_ns = agreed_ns
         self._next_end = ((0, 0), 0)
         """A version of the table of tokens, and when the first of its tokens expires."""
 
@@ -95,8 +100,10 @@ class ACLDuties:
         secret = self._initial_management
         if not secret or self._store.tables.acl_tokens.get(raw(secret)) is not None:
             return
-        description = "Initial Management Token" if self._presented.initial_management_name else "Master Token"
-        token = self._fresh(management_token(description, secret))
+        if enabled_at(self._store.tables, deletion_mark(secret)):  # compat: Consul creates it again
+            self._log.warn("acl.tokens.initial_management is a token that was deleted, it is not created again")
+            return
+        token = self._fresh(management_token(INITIAL_NAMES[self._presented.initial_management_name], secret))
         if acl_reads.bootstrap_index(self._store):
             await self._set([token])
         else:
@@ -144,8 +151,12 @@ class ACLDuties:
 
     async def _reap(self) -> None:
         """Those of the primary datacenter are its own affair: elsewhere only local ones."""
-        now_ns, version = self._wall_ns(), (self._store.generation, self._store.index(acl.TOKENS))
-        if version == self._next_end[0] and now_ns < self._next_end[1]:
+        version = self._store.generation, self._store.index(acl.TOKENS)
+        is_known = version == self._next_end[0]
+        if is_known and self._wall_ns() < self._next_end[1]:
+            return
+        now_ns = self._agreed_ns()
+        if is_known and now_ns < self._next_end[1]:
             return
         ends = {
             token.accessor_id: expires_ns(token)

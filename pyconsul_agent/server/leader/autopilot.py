@@ -35,6 +35,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
+from pyconsul_agent.wire.netrpc import without_wrapping
 
 STATE_INTERVAL_S = 2.0
 DEADLINE = "context deadline exceeded"
@@ -84,6 +85,7 @@ class Autopilot:
         self._config = config
         self._has_sessions = has_sessions
         self._standings: dict[str, Standing] = {}
+        self._errors: dict[str, str] = {}
         self._running_since = 0.0
         self._wake = asyncio.Event()
 
@@ -122,9 +124,11 @@ class Autopilot:
         known = servers_by_id(self._members(), self._datacenter)
         present = [server.id for server in configuration.servers or () if server.id in known]
         leader = LeaderPosition(self._own_id, self._raft.last_term, self._raft.last_index)
+        self._errors = {}
         answers = await asyncio.gather(*(self._stats(known[server_id]) for server_id in present))
         fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
-        self._standings = judge(configuration, known, fetched, leader, self._config(), self._now(), self._standings)
+        config, before = self._config(), self._standings
+        self._standings = judge(configuration, known, fetched, leader, config, self._now(), before, self._errors)
         return {server_id: known[server_id] for server_id in fetched}
 
     def _now(self) -> Moment:
@@ -141,6 +145,7 @@ class Autopilot:
                 return await self._pool.call(server, STATUS_RAFT_STATS, Empty())
         except (ConsulError, TimeoutError) as error:
             words = str(error) or DEADLINE
+            self._errors[info.id] = without_wrapping(str(error)) or f"no answer in {STATE_INTERVAL_S:g} s"
             self._log.warn("Error getting server health from server", server=info.name, error=words)
             return None
 
@@ -153,7 +158,7 @@ class Autopilot:
     async def _promote(self, answered: Mapping[str, ServerInfo]) -> None:
         """Give votes only to servers that answer right now: a vote counts at once, so a silent one can cost the quorum.
 
-        A standing is not enough. It outlasts a missing answer, and a round takes as long as its slowest server.
+        A standing is not enough: a round takes as long as its slowest server.
         """
         now = self._clock.monotonic()
         for server_id in promotable(self._standings.values(), self._config(), now, self._running_since):

@@ -6,6 +6,7 @@ Pure: the driver (autopilot.py) brings what raft, gossip and the servers themsel
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import cmp_to_key
 
 from pyconsul_agent.serf.consul import ServerInfo
@@ -64,6 +65,10 @@ class Standing:
     last_contact: Duration = Duration(0)
     last_term: int = 0
     last_index: int = 0
+    silence: str = ""
+    """Why it did not answer."""
+    lag: str = ""
+    """What its answer shows it to lack."""
 
     @property
     def has_vote(self) -> bool:
@@ -98,17 +103,35 @@ def judge(
     config: AutopilotConfig,
     now: Moment,
     before: Mapping[str, Standing],
+    errors: Mapping[str, str] | None = None,
 ) -> dict[str, Standing]:
     """The standing of every server of the configuration, by id.
 
-    A server that did not answer this time is judged by what it answered last; one that gossip does not know is `left`.
+    One that gossip does not know is `left`. `errors` says why servers did not answer.
+    compat: one that did not answer this time is not healthy. Consul judges it by its last answer, for ever.
     """
-    return {
-        server.id: _judge_one(
-            server, known.get(server.id), fetched.get(server.id), leader, config, now, before.get(server.id)
-        )
-        for server in configuration.servers or ()
-    }
+    standings = {}
+    for server in configuration.servers or ():
+        info, stats = known.get(server.id), fetched.get(server.id)
+        standing = _judge_one(server, info, stats, leader, config, now, before.get(server.id))
+        if stats is None or standing.node_status != ALIVE:
+            why = "no answer" if standing.node_status == ALIVE else f"{standing.node_status} in gossip"
+            standing = replace(standing, silence=(errors or {}).get(server.id, why))
+        standings[server.id] = standing
+    return standings
+
+
+def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
+    last_contact = contact(stats.last_contact)
+    if last_contact < 0:
+        return "it has never heard the leader"
+    if last_contact > config.last_contact_threshold:
+        return f"it last heard the leader {seconds(last_contact):.1f} s ago"
+    if stats.last_term != leader.term:
+        return f"its log ends in term {stats.last_term}, the leader's in {leader.term}"
+    if not stats.last_index + config.max_trailing_logs >= leader.index > 0:
+        return f"its log is {leader.index - stats.last_index} entries behind"
+    return ""
 
 
 def _judge_one(
@@ -126,12 +149,8 @@ def _judge_one(
     elif before is not None:
         last_contact, last_term, last_index = before.last_contact, before.last_term, before.last_index
     node_status = _node_status(info)
-    healthy = (
-        node_status == ALIVE
-        and 0 <= last_contact <= config.last_contact_threshold
-        and last_term == leader.term
-        and last_index + config.max_trailing_logs >= leader.index > 0
-    )
+    lag = "" if stats is None else _lag(stats, leader, config)
+    healthy = node_status == ALIVE and stats is not None and not lag
     unchanged = before is not None and before.healthy == healthy
     return Standing(
         id=server.id,
@@ -146,6 +165,7 @@ def _judge_one(
         last_contact=last_contact,
         last_term=last_term,
         last_index=last_index,
+        lag=lag,
     )
 
 

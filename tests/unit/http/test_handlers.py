@@ -5,6 +5,7 @@ import base64
 import json
 import random
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import pytest
@@ -59,6 +60,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.structs.txn import TxnError, TxnResult
+from pyconsul_agent.version import VERSION
 from tests.support.loops import run_sim
 from tests.unit.http.bench import FakeCaller, SilentLog
 
@@ -77,7 +79,7 @@ class Site:
         self.defaults = Defaults("dc1", "node-a", tokens=OwnTokens({"default": "agent-token"}))
         self.log = SilentLog()
         self.cache = Cache(self.caller, RealClock(), random.Random(1), self.log)
-        more = (self.cache,) if family in CACHED else ()
+        more = (self.cache,) if family in CACHED else (AsyncMock(return_value=()),) if family is Status else ()
         self.family = family(self.caller, self.defaults, *more)
         self.pipeline = Pipeline(RouteTable(self.family.routes()), rules or Rules(), self.log)
 
@@ -456,11 +458,12 @@ def test_autopilot_configuration_has_durations_as_text():
     assert (shown["LastContactThreshold"], shown["ServerStabilizationTime"]) == ("200ms", "10s")
 
 
-def test_diagnosis_is_this_agents_own_and_asks_nobody():
+def test_diagnosis_has_the_release_and_a_list_of_findings_and_calls_no_server():
     site = Site(Status)
     site.caller.diagnosis = lambda: Diagnosis(reason="no quorum", servers=(DiagnosedServer(name="b", dial="refused"),))
     shown = json.loads(site.do("GET /v1/status/diagnosis").body)
     assert (shown["Reason"], shown["Servers"][0]["Dial"]) == ("no quorum", "refused")
+    assert (shown["Release"], shown["Findings"]) == (VERSION, [])
     assert site.caller.asked == []
 
 

@@ -104,6 +104,7 @@ FOLDERS: dict[str, set[str]] = {
     "agent.checks": {"agent", "agent.outgoing"},
     "agent.cloud": {"agent.outgoing"},
     "agent.containers": set(),
+    "agent.findings": set(),
     "agent.outgoing": set(),
     "api.connect": {"api"},
     "api.signatures": set(),
@@ -135,6 +136,7 @@ SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {
     "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
+    "agent.findings.kinds", "agent.findings.ledger", "agent.findings.rules",
     "agent.outgoing.answer", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",
     "interfaces.dns.finish", "interfaces.dns.plan", "interfaces.dns.resolve",
 }  # fmt: skip

@@ -94,12 +94,12 @@ def test_only_what_gossip_takes_for_alive_is_healthy():
     assert (unknown.healthy, unknown.node_status, unknown.name) == (False, "left", "")
 
 
-def test_server_that_misses_one_question_is_judged_by_its_last_answer():
+def test_server_that_misses_one_question_is_not_healthy():
     before = standings()
     after = standings(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
-    assert healthy(after) == "abc"
-    assert after["b"].last_index == 1000
-    assert after["b"].stable_since == START
+    assert healthy(after) == "ac"
+    assert (after["b"].last_index, after["b"].silence) == (1000, "no answer")
+    assert failure_tolerance(after.values()) == 0
 
 
 def test_stable_since_moves_with_each_change_of_health():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import replace
 from functools import partial
 
@@ -42,10 +43,18 @@ from pyconsul_agent.structs.acl_requests import (
 )
 from pyconsul_agent.structs.base import Duration, GoTime, converted, duration, instant, unix_ns
 from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.wire.go.gotypes import format_duration
 
 LIFETIME_MIN = duration(60.0)
 LOCAL_TOKENS_OFF = "Local tokens are disabled"
+INITIAL_NAMES = ("Master Token", "Initial Management Token")
+"""The description of the token of `acl.tokens.initial_management`, in 1.10 and later."""
+
+
+def deletion_mark(secret: str) -> str:
+    """The key of system metadata which says that an initial management token was deleted."""
+    return f"pyconsul-deleted-token-{hashlib.sha256(raw(secret)).hexdigest()}"
 
 
 class Tokens(ACLFamily):
@@ -55,6 +64,7 @@ class Tokens(ACLFamily):
         super().__init__(parts)
         self._resolver = resolver
         self._reset_file = reset_file
+        self._initial_management = parts.settings.initial_management
         self._expand = partial(expanded, parts.store, parts.settings, node_name)
 
     # --- reads ----------------------------------------------------------------------------------------------------
@@ -292,7 +302,10 @@ class Tokens(ACLFamily):
         return known.accessor_id
 
     async def remove(self, token: ACLToken) -> None:
-        """Take a token out of the state."""
+        """Take a token out of the state. One that a configuration has made is marked first, so that it stays away."""
+        if token.description in INITIAL_NAMES or token.secret_id == self._initial_management:
+            mark = SystemMetadataEntry(key=deletion_mark(token.secret_id), value="true")
+            await propose(self._proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=mark))
         body = ACLTokenBatchDeleteRequest(token_ids=(token.accessor_id,))
         await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
 

@@ -1,0 +1,4 @@
+"""Findings: what is wrong with this agent or its cluster. Pure; `app.findings` brings the observations.
+
+A new finding is a row of `kinds.KINDS` and a rule in `rules.RULES`, which reads a field of `Observations`.
+"""

@@ -1,0 +1,78 @@
+"""The kinds of findings, causes before their effects, and what to do about each (docs/troubleshooting.md#findings)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from pyconsul_agent.structs.base import record
+
+HOLD_S = 4.0
+
+
+@record
+class Kind:
+    """`hold_s`: how long it must last to count, since a healthy cluster has it for moments.
+
+    `public`: what other agents are told instead of a summary that names services, checks or nodes outside the pool.
+    """
+
+    action: str
+    hold_s: float = 0.0
+    public: str = ""
+
+
+_NEW_CERTIFICATE = Kind("Give the agent a new certificate and reload it.")
+_NEW_CA = Kind("Make a new CA, give every agent its file and a certificate of it, and reload them.")
+_ROTATE = Kind("Rotate the CA with `connect ca set-config`, or repair the provider that renews its intermediate.")
+_CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate is valid.")
+
+KINDS: Mapping[str, Kind] = {
+    "clock-skew": Kind("Synchronize the machine's clock."),
+    "disk-space": Kind("Free space on that disk, or enlarge it."),
+    "ca-expired": _NEW_CA,
+    "ca-not-yet-valid": _CHECK_CLOCK,
+    "certificate-expired": _NEW_CERTIFICATE,
+    "certificate-not-yet-valid": _CHECK_CLOCK,
+    "certificate-unfit": _NEW_CERTIFICATE,
+    "certificate-refused": Kind("Give both agents valid certificates of a CA that both trust, and reload them."),
+    "gossip-key-wrong": Kind("Give the agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
+    "name-taken": Kind("Give one of the two another name with -node."),
+    "join-failed": Kind("Check the join address, and that port 8301 is open for TCP and UDP."),
+    "server-silent": Kind("Start that server, or read its log and check that ports 8300 and 8301 are open."),
+    "server-missing": Kind("Start that server, or replace it; `force-leave -prune` forgets one that is gone for good."),
+    "server-lagging": Kind("Check that server's disk, load and network.", HOLD_S),
+    "servers-unreachable": Kind("Check that port 8300 of the servers is open, and that all agents agree on TLS."),
+    "no-leader": Kind("Bring a majority of the servers back, or follow the recipe for a lost quorum."),
+    "token-missing": Kind("Create a token with the node's identity, and set it with `acl set-agent-token agent`."),
+    "token-unknown": Kind("Create a new token, and set it with `acl set-agent-token` or in the configuration."),
+    "registration-refused": Kind(
+        "Give its token write access to the node or service, or correct the definition.",
+        HOLD_S,
+        "The servers refuse a registration of this agent; `troubleshoot` on its machine names it.",
+    ),
+    "connect-ca-missing": Kind("Read the leader's log, and repair the CA's provider.", HOLD_S),
+    "connect-ca-expired": _ROTATE,
+    "connect-ca-not-yet-valid": _CHECK_CLOCK,
+    "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
+    "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
+    "divergence": Kind(
+        'See "Mixed servers" in the manual\'s page on versions.',
+        public="The servers hold different states, or may come to; `troubleshoot` on a server says why.",
+    ),
+    "check-unattended": Kind(
+        'Enable `external_checks` on an agent and mark the node with "external-node": "true", or remove the check.',
+        HOLD_S,
+        "Nobody runs some external checks; `troubleshoot` on a server names their nodes.",
+    ),
+    "ca-expiring": _NEW_CA,
+    "certificate-expiring": _NEW_CERTIFICATE,
+    "connect-ca-expiring": _ROTATE,
+    "agent-failed": Kind("Start that agent, or remove it with `force-leave`."),
+    "agent-silent": Kind("Run `troubleshoot` on that machine, and check that port 8301 is open for UDP."),
+    "agent-unobserved": Kind("Read that agent's log, or upgrade it to this release."),
+    "nodes-hidden": Kind("Ask with a token that has node:read on all nodes."),
+    "not-observed": Kind("Ask again in some seconds; if it stays, read the agent's log."),
+}
+
+OTHER = Kind("Run `troubleshoot` on that machine.")
+"""Of a kind that only a later release knows."""

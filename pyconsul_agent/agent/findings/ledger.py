@@ -1,0 +1,124 @@
+"""One agent's findings over time: since when each holds, what others are told, and how their reports are merged."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+
+from pyconsul_agent.agent.findings.kinds import KINDS, OTHER
+from pyconsul_agent.agent.findings.rules import Fault, faults_of_peers, own_faults
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, Finding
+from pyconsul_agent.structs.observations import Observations, Report, ReportedFault
+from pyconsul_agent.wire.go.gotypes import format_time
+
+TEXT_MAX = 400
+"""Characters of a text: some come from peers."""
+AGE_S_MAX = 10 * 365 * 86_400
+ORDER = {kind: place for place, kind in enumerate(KINDS)}
+
+Key = tuple[str, str, str]
+
+
+class Ledger:
+    """`findings` and `told` are those of the last `take`."""
+
+    def __init__(self) -> None:
+        self._own_since: dict[Key, float] = {}
+        self._shown_since: dict[Key, float] = {}
+        self._seen = Observations(node="")
+        self.findings: tuple[Finding, ...] = ()
+        self.told: tuple[ReportedFault, ...] = ()
+        """For other agents, the gravest first."""
+
+    def take(self, seen: Observations, now: float) -> None:
+        """Judge one look; `now` is monotonic."""
+        self._seen, faults = seen, own_faults(seen)
+        self._own_since = since = _continued(self._own_since, faults, now)
+        aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
+        own = sorted((fault for fault in aged if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
+        self.told = _public(own, seen)
+        merged = sorted(_merged(own, seen), key=_rank)
+        self._shown_since = since = _continued(self._shown_since, merged, now)
+        self.findings = tuple(_finding(fault, seen.wall_s - (now - since[_key(fault)])) for fault in merged)
+
+    def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
+        """The findings for somebody who may read this agent and such nodes. What is hidden is said to be unknown."""
+        seen = self._seen
+        shown = tuple(each for each in self.findings if each.node in ("", seen.node) or may_read(each.node))
+        if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
+            return shown
+        return *shown, _finding(Fault("nodes-hidden", UNKNOWN, "", "The token may not read every node."), seen.wall_s)
+
+
+def _key(fault: Fault) -> Key:
+    return fault.kind, fault.node, fault.subject
+
+
+def _rank(fault: Fault) -> tuple[int, int, str]:
+    return SEVERITIES.index(fault.severity), ORDER.get(fault.kind, len(ORDER)), fault.node
+
+
+def _continued(since: dict[Key, float], faults: Iterable[Fault], now: float) -> dict[Key, float]:
+    return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
+
+
+def _finding(fault: Fault, since_s: float) -> Finding:
+    return Finding(
+        kind=_line(fault.kind),
+        severity=fault.severity,
+        node=_line(fault.node),
+        summary=_line(fault.summary),
+        since=format_time(GoTime(int(max(since_s, 0)))),
+        action=KINDS.get(fault.kind, OTHER).action,
+    )
+
+
+def _line(text: str) -> str:
+    """A text that is safe to print."""
+    line = "".join(letter if letter.isprintable() else " " for letter in text[: TEXT_MAX + 1])
+    return line if len(line) <= TEXT_MAX else f"{line[: TEXT_MAX - 3]}..."
+
+
+def _public(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ...]:
+    """Gossip knows no ACLs, so it carries no name but those of its members."""
+    told: dict[tuple[str, str, str], ReportedFault] = {}
+    for fault in own:
+        public = KINDS[fault.kind].public
+        node, summary = "" if public and fault.node != seen.node else fault.node, _line(public or fault.summary)
+        each = ReportedFault(
+            kind=fault.kind, severity=fault.severity, node=node, summary=summary, age_s=int(fault.age_s)
+        )
+        told.setdefault((fault.kind, node, summary), each)
+    return tuple(told.values())
+
+
+def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
+    """Of a kind and node, what the best source says: this agent, the leader, the others, then gossip."""
+    reports = sorted((peer.report for peer in seen.peers if peer.report), key=lambda report: not report.leads)
+    merged = list(own)
+    known = {(fault.kind, fault.node) for fault in own} | {(each.kind, "") for each in own if KINDS[each.kind].public}
+    for source in (*(list(_heard(report)) for report in reports), faults_of_peers(seen)):
+        news = [fault for fault in source if (fault.kind, fault.node) not in known]
+        merged += news
+        known.update((fault.kind, fault.node) for fault in news)
+    merged = [fault for fault in merged if fault.kind != "agent-silent" or ("server-silent", fault.node) not in known]
+    if seen.leaderless and not any(report.leads for report in reports):
+        return _one_lack_of_leader(merged, seen)
+    return merged
+
+
+def _heard(report: Report) -> Iterator[Fault]:
+    for place, each in enumerate(report.faults):
+        severity = each.severity if each.severity in SEVERITIES else UNKNOWN
+        earlier = sum((other.kind, other.node) == (each.kind, each.node) for other in report.faults[:place])
+        yield Fault(
+            each.kind, severity, each.node, each.summary, str(earlier or ""), min(max(each.age_s, 0), AGE_S_MAX)
+        )
+
+
+def _one_lack_of_leader(faults: Sequence[Fault], seen: Observations) -> list[Fault]:
+    """Nobody is known to lead: that is one finding of the cluster, in a server's words if there are any."""
+    servers = {peer.name for peer in seen.peers if peer.is_server} | ({seen.node} if seen.is_server else set())
+    best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)
+    return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="")]

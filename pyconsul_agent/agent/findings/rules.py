@@ -1,0 +1,219 @@
+"""The rules: observations in, faults out. A fault is a finding without its history."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from pyconsul_agent.structs.base import GoTime, record
+from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
+from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.structs.observations import Observations, Peer
+from pyconsul_agent.wire.go.gotypes import format_time
+from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED
+
+MIB = 1 << 20
+DISK_CRITICAL_BYTES = 32 * MIB
+DISK_WARNED_BYTES = (256 * MIB, 1024 * MIB)
+"""A twentieth of the disk, within these bounds."""
+SKEW_WARNED_S = 10.0
+SKEW_CRITICAL_S = 3600.0
+LISTED_MAX = 8
+"""Faults of one kind, where the catalog or an agent's services could make thousands."""
+SERVERS_ADVISED = 3
+KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
+TLS_ERRORS = ("x509: ", "tls: ")
+
+
+@record
+class Fault:
+    """`subject` tells several of one kind and node apart; `age_s` is how long another agent has known it."""
+
+    kind: str
+    severity: str
+    node: str
+    summary: str
+    subject: str = ""
+    age_s: float = 0.0
+
+
+def _lifetimes(seen: Observations) -> Iterator[Fault]:
+    placed = [(seen.node, each) for each in seen.lifetimes] + [("", each) for each in seen.server.lifetimes]
+    for node, life in placed:
+        if life.ends <= seen.wall_s:
+            state, severity, words = "expired", CRITICAL, f"expired at {_time(life.ends)}"
+        elif life.begins > seen.wall_s:
+            state, severity, words = "not-yet-valid", CRITICAL, f"is not valid before {_time(life.begins)}"
+        elif life.ends - seen.wall_s < life.warned_s:
+            state, severity, words = "expiring", WARNING, f"expires at {_time(life.ends)}"
+        else:
+            continue
+        yield Fault(f"{life.family}-{state}", severity, node, f"{life.what} {words}.", life.what)
+
+
+def _certificates(seen: Observations) -> Iterator[Fault]:
+    for problem in seen.unfit_certificates:
+        yield Fault("certificate-unfit", CRITICAL, seen.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
+
+
+def _calls(seen: Observations) -> Iterator[Fault]:
+    for server, error in seen.call_errors.items():
+        if starts := [error.index(mark) for mark in TLS_ERRORS if mark in error]:
+            who = f"{server} refuses this agent's" if "remote error" in error else f"This agent refuses {server}'s"
+            yield Fault("certificate-refused", CRITICAL, seen.node, f"{who} certificate ({error[min(starts) :]}).")
+            return
+    if seen.call_errors and not (seen.is_server and seen.leaderless):
+        server, error = next(iter(seen.call_errors.items()))
+        yield Fault("servers-unreachable", CRITICAL, seen.node, f"Its calls to servers fail ({server}: {error}).")
+
+
+def _gossip(seen: Observations) -> Iterator[Fault]:
+    if seen.name_taken_by:
+        yield Fault("name-taken", CRITICAL, seen.node, f"The node at {seen.name_taken_by} has the same name.")
+    if reason := next((text for text in KEY_ERRORS if text in seen.join_error), ""):
+        yield Fault("gossip-key-wrong", CRITICAL, seen.node, f"It has not the gossip key of those it joins ({reason}).")
+    elif seen.join_error:
+        first = seen.join_error.strip().split("\n\t* ")[:2][-1]
+        yield Fault("join-failed", CRITICAL if seen.leaderless else WARNING, seen.node, f"It cannot join ({first}).")
+    for host, reason in seen.wrong_keys.items():
+        summary = f"The agent at {host} and {seen.node} have different gossip keys ({reason})."
+        yield Fault("gossip-key-wrong", WARNING, seen.node, summary, host)
+
+
+def _leader(seen: Observations) -> Iterator[Fault]:
+    if seen.leaderless:
+        yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
+
+
+def _servers(seen: Observations) -> Iterator[Fault]:
+    judged = seen.server.judged
+    if seen.server.leads and not judged:
+        yield Fault("not-observed", UNKNOWN, seen.node, "The new leader has not asked the servers yet.", "servers")
+    for server in judged:
+        if server.silence:
+            yield Fault("server-silent", CRITICAL, server.name, f"It does not answer the leader ({server.silence}).")
+        elif server.lag:
+            yield Fault("server-lagging", WARNING, server.name, f"It does not keep up with the leader: {server.lag}.")
+
+
+def _tolerance(seen: Observations) -> Iterator[Fault]:
+    """Autopilot makes a dead server `left` within seconds, so who has left counts until there are enough again."""
+    judged, expected = seen.server.judged, seen.server.expected_servers
+    if not judged or max(len(judged), expected) < 2:
+        return
+    voters = [server for server in judged if server.is_voter]
+    healthy, quorum = sum(not (each.silence or each.lag) for each in voters), len(voters) // 2 + 1
+    if healthy <= quorum:
+        summary = f"The next server that fails stops the cluster: healthy voters {healthy}, needed {quorum}."
+        yield Fault("no-failure-tolerance", WARNING, "", summary)
+    if len(judged) < expected:
+        present = {server.name for server in judged}
+        for peer in seen.peers:
+            if peer.is_server and peer.status is MemberStatus.LEFT and peer.name not in present:
+                summary = f"It has left or was removed as dead, which leaves {len(judged)} of {expected} servers."
+                yield Fault(
+                    "server-missing", CRITICAL if len(judged) < SERVERS_ADVISED else WARNING, peer.name, summary
+                )
+
+
+def _tokens(seen: Observations) -> Iterator[Fault]:
+    if seen.node_denied and seen.lacks_agent_token:
+        yield Fault("token-missing", CRITICAL, seen.node, "It has no acl.tokens.agent, and may not register its node.")
+    for name in seen.unknown_tokens:
+        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not know its acl.tokens.{name}.", name)
+
+
+def _registrations(seen: Observations) -> Iterator[Fault]:
+    for what, error in list(seen.refusals.items())[:LISTED_MAX]:
+        summary = f"The servers refuse to register {what} ({error})."
+        yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
+    if not seen.has_synced and not seen.leaderless and not seen.call_errors:
+        yield Fault(
+            "not-observed", UNKNOWN, seen.node, "It has not compared its services with the catalog yet.", "sync"
+        )
+
+
+def _storage(seen: Observations) -> Iterator[Fault]:
+    if seen.disk is not None:
+        (free, total), (least, most) = seen.disk, DISK_WARNED_BYTES
+        if free < min(max(total // 20, least), most, total // 2):
+            summary = f"The disk of its data directory has {free // MIB} of {total // MIB} MiB free."
+            yield Fault("disk-space", CRITICAL if free < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
+    if seen.server.journal_fails:
+        summary = "Its journal cannot be written, so a restart loses the newest history."
+        yield Fault("journal-unwritable", WARNING, seen.node, summary)
+
+
+def _state(seen: Observations) -> Iterator[Fault]:
+    if seen.server.lacks_connect_ca:
+        yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root.")
+    for line in seen.server.divergence[:LISTED_MAX]:
+        yield Fault("divergence", WARNING, "", f"The servers differ, or may come to: {line}.", line)
+    for node, why in list(seen.server.unattended.items())[:LISTED_MAX]:
+        yield Fault("check-unattended", WARNING, node, f"Nobody runs its checks, so their status means nothing: {why}.")
+
+
+def _unseen(seen: Observations) -> Iterator[Fault]:
+    for what in seen.unseen:
+        yield Fault("not-observed", UNKNOWN, seen.node, f"It could not observe {what}.", what)
+
+
+RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
+    _lifetimes, _certificates, _calls, _gossip, _leader, _servers, _tolerance, _tokens, _registrations, _storage,
+    _state, _unseen,
+)  # fmt: skip
+
+
+def own_faults(seen: Observations) -> list[Fault]:
+    """What this agent has observed itself, and tells others."""
+    return [fault for rule in RULES for fault in rule(seen)]
+
+
+def faults_of_peers(seen: Observations) -> list[Fault]:
+    """What follows from the other members' answers and silence. Every agent works that out for itself."""
+    return [*(fault for peer in seen.peers for fault in _of_peer(peer, seen.node)), *_clocks(seen)]
+
+
+def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
+    if peer.status is MemberStatus.FAILED and peer.is_server:
+        yield Fault("server-silent", CRITICAL, peer.name, f"Gossip at {observer} holds it for failed.")
+    elif peer.status is MemberStatus.FAILED:
+        yield Fault("agent-failed", UNKNOWN, peer.name, f"Gossip at {observer} holds it for failed.")
+    elif peer.status is not MemberStatus.ALIVE:
+        return
+    elif not peer.can_report:
+        summary = "It is Consul or an earlier release, which tells no findings."
+        yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
+    elif peer.report is None:
+        yield Fault("agent-silent", UNKNOWN, peer.name, f"It does not tell {observer} its findings.")
+    elif peer.report.omitted:
+        summary = f"It has {peer.report.omitted} more findings, which `troubleshoot` on its machine shows."
+        yield Fault("not-observed", UNKNOWN, peer.name, summary, "omitted")
+
+
+def _clocks(seen: Observations) -> Iterator[Fault]:
+    """The right clock is that of the server with which most agents agree; between equals, the leader's."""
+    heard = [(peer, peer.clock_ahead_s) for peer in seen.peers if peer.clock_ahead_s is not None]
+    ahead = {seen.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in heard}
+    leads = {peer.name: bool(peer.report and peer.report.leads) for peer, _ in heard if peer.is_server}
+    if seen.is_server or not leads:
+        leads[seen.node] = seen.server.leads
+
+    def support(name: str) -> tuple[int, bool, str]:
+        return sum(abs(each - ahead[name]) <= SKEW_WARNED_S for each in ahead.values()), leads[name], name
+
+    right = max(leads, key=support)
+    for name, ahead_s in ahead.items():
+        if abs(skew_s := ahead_s - ahead[right]) > SKEW_WARNED_S:
+            summary = f"Its clock is {_span(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'} that of {right}."
+            yield Fault("clock-skew", CRITICAL if abs(skew_s) > SKEW_CRITICAL_S else WARNING, name, summary)
+
+
+def _time(unix_s: float) -> str:
+    return format_time(GoTime(int(unix_s)))
+
+
+def _span(span_s: float) -> str:
+    for unit, length_s in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
+        if round(span_s) >= 2 * length_s:
+            return f"{round(span_s / length_s)} {unit}"
+    return f"{round(span_s)} seconds"

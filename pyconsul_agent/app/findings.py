@@ -1,0 +1,224 @@
+"""The driver of the findings: it observes this agent, asks the others, and has `agent.findings` judge what it saw."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.agent.antientropy import AntiEntropy
+from pyconsul_agent.agent.findings.kinds import KINDS
+from pyconsul_agent.agent.findings.ledger import Ledger
+from pyconsul_agent.app.certificates import Inspection
+from pyconsul_agent.client.node import ClientNode
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
+from pyconsul_agent.runtime.rpc.pool import ServerAddress
+from pyconsul_agent.serf.consul import ROLE_SERVER
+from pyconsul_agent.structs.diagnosis import Finding
+from pyconsul_agent.structs.member import Member, MemberStatus, release_of
+from pyconsul_agent.structs.methods import STATUS_LEADER
+from pyconsul_agent.structs.observations import Observations, Peer
+from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.telemetry.registry import Registry
+from pyconsul_agent.wire.netrpc import without_wrapping
+
+if TYPE_CHECKING:
+    from pyconsul_agent.server.node import ServerNode
+
+INTERVAL_S = 5.0
+MEMBERS_PER_INTERVAL = 64
+"""For each so many members the pauses grow by their length, so a server's packets per second are bounded."""
+RECENT_INTERVALS = 3
+"""For so many intervals an answer counts."""
+REUSED_S = 1.0
+"""A request is answered from a look that is no older."""
+WIDE_S = 60.0
+"""For so long after a request a client agent asks the other clients too, not only the servers."""
+RECHECK_S = 10.0
+"""Between two checks of the agent's tokens, and two attempts at what was refused that requests bring about."""
+PATIENCE_S = 1.5
+"""For each call, and for the disk."""
+
+
+class Findings:
+    """Looks every few seconds, and when it is asked."""
+
+    def __init__(
+        self,
+        options: Options,
+        env: Env,
+        node: ServerNode | ClientNode,
+        registry: Registry,
+        *,
+        certificates: Inspection,
+        tokens: OwnTokens,
+        sync: AntiEntropy,
+        join_error: Callable[[], str],
+    ) -> None:
+        self._options = options
+        self._env = env
+        self._node = node
+        self._registry = registry
+        self._certificates = certificates
+        self._tokens = tokens
+        self._sync = sync
+        self._join_error = join_error
+        self._ledger = Ledger()
+        self._turn = asyncio.Lock()
+        self._scale = 1
+        self._reused_until = self._wide_until = self._retry_due = -math.inf
+        self._known_tokens: dict[str, tuple[bool, float]] = {}
+        """Whether the servers know a secret, and when to ask again."""
+        self._counted: set[tuple[str, str]] = set()
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            async with self._turn:
+                await self._look()
+            await sleep(INTERVAL_S * self._scale)
+
+    async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
+        """The findings of a look at all members that has just been taken, for somebody who may read such nodes."""
+        clock = self._env.clock.monotonic
+        if clock() >= self._retry_due and self._sync.refusals():  # whoever asks may have just mended it
+            self._retry_due = clock() + RECHECK_S
+            self._sync.tokens_changed()
+        async with self._turn:
+            self._wide_until = clock() + WIDE_S
+            if clock() >= self._reused_until:
+                await self._look()
+                self._reused_until = clock() + REUSED_S * self._scale
+        return self._ledger.visible(may_read)
+
+    async def _look(self) -> None:
+        options, node, clock = self._options, self._node, self._env.clock
+        others = [member for member in node.lan_members() if member.name != options.node_name]
+        self._scale = 1 + len(others) // MEMBERS_PER_INTERVAL
+        is_alone = not any(member.status is MemberStatus.ALIVE for member in others)
+        if not options.server and clock.monotonic() >= self._wide_until:
+            others = [member for member in others if _is_server(member)]
+        await node.reports.ask([each for each in others if each.status is MemberStatus.ALIVE and release_of(each)])
+        seen = Observations(node=options.node_name, is_server=options.server)
+        for observe in (self._with_leader, self._with_tokens, self._with_disk):
+            seen = await observe(seen)
+        if not isinstance(node, ClientNode):
+            seen = replace(seen, server=await node.observer.observe())
+        seen = replace(
+            seen,
+            wall_s=clock.wall_ns() / 1e9,
+            peers=tuple(map(self._peer, others)),
+            join_error=self._join_error() if is_alone else "",
+            name_taken_by=node.name_taken_by or "",
+            wrong_keys=node.wrong_keys(),
+            lifetimes=tuple(self._certificates.lifetimes()),
+            unfit_certificates=tuple(self._certificates.unfit()),
+            lacks_agent_token=not self._tokens.agent,
+            has_synced=self._sync.has_compared,
+            node_denied=self._sync.is_node_denied,
+            refusals=self._sync.refusals(),
+        )
+        self._ledger.take(seen, clock.monotonic())
+        node.reports.publish(self._ledger.told, leads=seen.server.leads)
+        self._measure()
+
+    def _peer(self, member: Member) -> Peer:
+        heard = self._node.reports.heard.get(member.name)
+        if heard and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._scale:
+            heard = None
+        return Peer(
+            name=member.name,
+            status=member.status,
+            is_server=_is_server(member),
+            can_report=bool(release_of(member)),
+            report=heard.report if heard else None,
+            clock_ahead_s=heard.clock_ahead_s if heard else None,
+        )
+
+    def _measure(self) -> None:
+        counts = Counter(
+            (each.kind if each.kind in KINDS else "other", each.severity) for each in self._ledger.findings
+        )
+        self._counted.update(counts)
+        for kind, severity in sorted(self._counted):
+            self._registry.gauge("agent.findings", counts[kind, severity], kind=kind, severity=severity)
+
+    # --- observations that take time --------------------------------------------------------------------------------
+
+    async def _with_leader(self, seen: Observations) -> Observations:
+        """Call the first server, and the others unless that one names a leader."""
+        servers = self._node.servers_to_call()
+        leaders: dict[str, str] = {}
+        errors: dict[str, str] = {}
+
+        async def call(server: ServerAddress) -> None:
+            try:
+                async with timeout(PATIENCE_S):
+                    asked = DCSpecificRequest(datacenter=self._options.datacenter)
+                    leaders[server.name] = await self._node.call_server(server, STATUS_LEADER, asked)
+            except (ConsulError, TimeoutError) as error:
+                errors[server.name] = _reason(error)
+
+        for some in (servers[:1], servers[1:]):
+            if some and not any(leaders.values()):
+                await all_of([call(server) for server in some])
+        reason = self._node.diagnosis(brief=True).reason
+        if not self._options.server and leaders and not any(leaders.values()):
+            reason = f"{', '.join(sorted(leaders))} answered without one"
+        return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
+
+    async def _with_tokens(self, seen: Observations) -> Observations:
+        if not self._options.acl.enabled or seen.leaderless or seen.call_errors:
+            return seen
+        used, now = self._tokens.for_servers(), self._env.clock.monotonic()
+        known = self._known_tokens = {key: each for key, each in self._known_tokens.items() if key in used.values()}
+
+        async def check(secret: str) -> None:
+            known.pop(secret, None)
+            if (exists := await _exists(self._node.look_up_token(secret))) is not None:
+                known[secret] = exists, now + RECHECK_S * self._scale
+
+        due = [secret for secret in dict.fromkeys(used.values()) if secret not in known or known[secret][1] <= now]
+        if due:
+            await all_of([check(secret) for secret in due])
+        unknown = tuple(name for name, secret in used.items() if secret in known and not known[secret][0])
+        unseen = () if known.keys() >= set(used.values()) else ("whether the servers know its tokens",)
+        return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)
+
+    async def _with_disk(self, seen: Observations) -> Observations:
+        if not (folder := self._options.data_dir):
+            return seen
+        try:
+            async with timeout(PATIENCE_S):
+                return replace(seen, disk=await self._env.blocking(lambda: self._env.files.space(folder)))
+        except OSError as error:
+            return replace(seen, unseen=(*seen.unseen, f"its disk ({error.strerror or 'no answer in time'})"))
+
+
+async def _exists(look_up: Awaitable[object]) -> bool | None:
+    """Whether the servers know a token; None if they did not say."""
+    try:
+        async with timeout(PATIENCE_S):
+            return await look_up is not None
+    except UnknownToken:
+        return False
+    except ACLsDisabled:
+        return True
+    except (ConsulError, TimeoutError):
+        return None
+
+
+def _is_server(member: Member) -> bool:
+    return member.tags.get("role") == ROLE_SERVER
+
+
+def _reason(error: Exception) -> str:
+    return without_wrapping(str(error)) or "no answer in time"

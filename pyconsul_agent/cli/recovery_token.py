@@ -1,0 +1,51 @@
+"""`recovery.token` of an agent on this machine, for the commands that must work without servers."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from pathlib import Path
+
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API
+from pyconsul_agent.hostport import split
+
+NAME = "recovery.token"
+DEFAULT_FOLDERS = ("/var/lib/pyconsul", "/data", "/consul/data")
+"""That of a host's service, and the two of the image."""
+DATA_DIR = Flag(
+    "data-dir",
+    "string",
+    f"The agent's data directory: its {NAME} is used, which is good without servers. Without this flag and without a "
+    f"token, {', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
+    shown="path",
+)
+
+
+def clients(context: Context, problems: list[str]) -> Iterator[API]:
+    """The clients to try in turn; `problems` gets why a file is of no use. Raises SetupError.
+
+    A token that nobody named is never sent to another machine.
+    """
+    api, named = context.api(), context.text("data-dir")
+    is_given = bool(context.text("token") or context.text("token-file"))
+    guessed = DEFAULT_FOLDERS if not api.connection.token and _is_local(api) else ()
+    for folder in () if is_given else (named,) if named else guessed:
+        path = Path(folder, NAME)
+        try:
+            secret = path.read_text("ascii", "replace").strip()
+        except OSError as error:
+            if named or (isinstance(error, PermissionError) and Path(folder).is_dir()):
+                problems.append(f"{path} cannot be read: {error.strerror}")
+        else:
+            yield api.with_token(secret)
+    yield api
+
+
+def _is_local(api: API) -> bool:
+    host, _ = split(api.host.partition("/")[0], 0)
+    try:
+        return bool(api.connection.unix_path) or host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False

@@ -1,0 +1,111 @@
+"""Questions for the findings of other members, and their answers: one datagram each way, under the gossip key.
+
+They go only to members whose tag names a release, so Consul and our earlier releases never see one. Nothing is
+broadcast or stored, and neither a leader nor the servers' TLS is needed (docs/protocol/gossip.md#reports).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import record
+from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.observations import Report, ReportedFault
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.gossip import Address
+
+REPORT_TYPE = b"\xf0"
+"""In the place of serf's message type, far from those that serf has."""
+REPORT_BYTES_MAX = 1200
+ANSWER_S = 1.0
+"""How long answers are waited for."""
+ROUND_TRIP_S_MAX = 4.0
+"""A later answer tells too little of the other's clock."""
+
+
+@record
+class Heard:
+    """An answer, and by how much its sender's clock was ahead of this one."""
+
+    report: Report
+    clock_ahead_s: float
+
+
+class Reports:
+    """Asks and answers for one pool. `heard` has the last answer of each member that was asked last."""
+
+    def __init__(
+        self,
+        name: str,
+        clock: Clock,
+        log: Log,
+        *,
+        member: Callable[[str], Member | None],
+        send: Callable[[Address, bytes], None],
+    ) -> None:
+        self._name = name
+        self._clock = clock
+        self._log = log
+        self._member = member
+        self._send = send
+        self._own: Report | None = None
+        self._asked: set[str] = set()
+        self._awaited: set[str] = set()
+        self._complete = asyncio.Event()
+        self.heard: dict[str, Heard] = {}
+
+    def publish(self, faults: Sequence[ReportedFault], *, leads: bool) -> None:
+        """What to answer from now on; the last ones are left out if a packet cannot hold all."""
+        own = Report(
+            sender=self._name, is_answer=True, leads=leads, faults=tuple(faults), wall_ns=self._clock.wall_ns()
+        )
+        while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
+            own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
+        self._own = own
+
+    async def ask(self, members: Sequence[Member]) -> None:
+        """Return when all have answered, or after `ANSWER_S`."""
+        self._asked = {member.name for member in members}
+        self._awaited = set(self._asked)
+        self.heard = {name: heard for name, heard in self.heard.items() if name in self._asked}
+        if not members:
+            return
+        self._complete.clear()
+        question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=self._clock.monotonic()))
+        for member in members:
+            self._send((member.address, member.port), question)
+        with suppress(TimeoutError):  # who stays silent is missing in `heard`, or grows old there
+            async with timeout(ANSWER_S):
+                await self._complete.wait()
+
+    def receive(self, data: bytes) -> None:
+        """A message that begins with `REPORT_TYPE`."""
+        try:
+            if len(data) > REPORT_BYTES_MAX:
+                raise DecodeError("it is too long")
+            report = msgpack.decode(Report, data[len(REPORT_TYPE) :])
+        except DecodeError as error:
+            self._log.debug("report ignored", error=error.reason)
+            return
+        if report.is_answer:
+            self._take(report)
+        elif self._own is not None and (asker := self._member(report.sender)) is not None:
+            # To the member's own address: a forged source must not direct answers at a stranger.
+            answer = replace(self._own, stamp=report.stamp, wall_ns=self._clock.wall_ns())
+            self._send((asker.address, asker.port), REPORT_TYPE + msgpack.encode(answer))
+
+    def _take(self, report: Report) -> None:
+        round_trip_s = self._clock.monotonic() - report.stamp
+        if report.sender not in self._asked or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
+            return
+        self.heard[report.sender] = Heard(report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2)
+        self._awaited.discard(report.sender)
+        if not self._awaited:
+            self._complete.set()

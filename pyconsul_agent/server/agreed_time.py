@@ -1,0 +1,60 @@
+"""The time by which a leader deletes what has ended. One wrong clock must not delete a token or a CA root for good."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.serf.consul import ROLE_SERVER
+from pyconsul_agent.structs.member import MemberStatus, release_of
+
+DOUBT_S = 60.0
+"""A clock that is further ahead than this is logged."""
+JUMP_HOLD_S = 600.0
+"""So long a clock must stay where it has jumped to, before it is believed."""
+
+
+def server_clocks(lan: GossipPool) -> list[float | None]:
+    """By how many seconds each other living server's clock is ahead; None for one that has not told yet."""
+    own, heard = lan.local_member().name, lan.reports.heard
+    servers = (each for each in lan.members() if each.tags.get("role") == ROLE_SERVER and each.name != own)
+    names = [each.name for each in servers if each.status is MemberStatus.ALIVE and release_of(each)]
+    return [heard[name].clock_ahead_s if name in heard else None for name in names]
+
+
+class AgreedTime:
+    """The wall clock, unless it has just jumped ahead or is ahead of most servers'. `others` as `server_clocks`."""
+
+    def __init__(self, clock: Clock, others: Callable[[], Sequence[float | None]], log: Log) -> None:
+        self._clock = clock
+        self._others = others
+        self._log = log
+        self._believed_s = self._epoch_s()
+        self._jumped_at: float | None = None
+        self._doubts = False
+
+    def now_ns(self) -> int:
+        """A time that has surely come; 0 while other servers could tell theirs, and none has."""
+        others = self._others()
+        told = sorted([0.0, *(ahead_s for ahead_s in others if ahead_s is not None)])
+        if others and len(told) == 1:
+            return 0
+        ahead_s = max(self._jump_s(), -told[(len(told) - 1) // 2])
+        if ahead_s > DOUBT_S and not self._doubts:
+            self._log.warn("this server's clock is ahead, nothing is deleted by it", seconds=round(ahead_s))
+        self._doubts = ahead_s > DOUBT_S
+        return self._clock.wall_ns() - round(ahead_s * 1e9)
+
+    def _epoch_s(self) -> float:
+        return self._clock.wall_ns() / 1e9 - self._clock.monotonic()
+
+    def _jump_s(self) -> float:
+        """By how much the clock has jumped ahead and is not believed yet."""
+        epoch_s, now = self._epoch_s(), self._clock.monotonic()
+        if self._jumped_at is None:
+            self._jumped_at = now
+        if epoch_s - self._believed_s <= DOUBT_S or now - self._jumped_at >= JUMP_HOLD_S:
+            self._believed_s, self._jumped_at = epoch_s, None
+        return epoch_s - self._believed_s

@@ -1,0 +1,103 @@
+"""What only a server can observe for the findings: the other servers, its journal, and what the state tells."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.leader.standing import Standing
+from pyconsul_agent.state.registration import SERF_HEALTH
+from pyconsul_agent.state.store import Store, check_key, node_prefix
+from pyconsul_agent.structs.observations import JudgedServer, Lifetime, ServerObservations
+from pyconsul_agent.structs.slices import SLICE, Steps
+
+CA_WARNED_S = 28 * 86_400.0
+CA_WARNED_SHARE = 0.25
+"""Of a short life; an intermediate is renewed when half of it is over."""
+SCAN_INTERVAL_S = 10.0
+"""Between two looks at what grows with the state."""
+RUNNER_KEYS = b"_external-checks/"
+
+
+class ServerObserver:
+    """`standings` is autopilot's last judgment."""
+
+    def __init__(
+        self, core: Core, standings: Callable[[], Mapping[str, Standing]], divergence: Callable[[], tuple[str, ...]]
+    ) -> None:
+        self._core = core
+        self._standings = standings
+        self._divergence = divergence
+        self._scan_due = 0.0
+        self._scanned_index = -1
+        self._unattended: Mapping[str, str] = {}
+        self._diverging: tuple[str, ...] = ()
+        self._lifetimes: tuple[Lifetime, ...] = ()
+
+    async def observe(self) -> ServerObservations:
+        """As of now; what the state tells, as of the last scan."""
+        core = self._core
+        await self._scan()
+        leads, journal = core.raft.is_leader, core.history.journal
+        return ServerObservations(
+            leads=leads,
+            judged=tuple(
+                JudgedServer(each.name or each.address, each.has_vote, each.silence, each.lag)
+                for each in (self._standings().values() if leads else ())
+            ),
+            expected_servers=core.config.expect,
+            divergence=self._diverging,
+            journal_fails=journal is not None and journal.is_failing,
+            lacks_connect_ca=leads and core.config.connect_enabled and not len(core.store.tables.ca_roots),
+            lifetimes=self._lifetimes,
+            unattended=self._unattended,
+        )
+
+    async def _scan(self) -> None:
+        core = self._core
+        now, index = core.env.clock.monotonic(), core.raft.applied_index
+        if now < self._scan_due or not core.raft.settled:
+            return
+        self._scan_due = now + SCAN_INTERVAL_S
+        self._diverging = self._divergence()
+        if index != self._scanned_index:
+            self._lifetimes = tuple(_connect_lifetimes(core.store))
+            self._unattended = await paced(unattended(core.store))
+            self._scanned_index = index
+
+
+def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
+    """Of the active root, and of the intermediate that signs for it."""
+    root = next((root for root in store.tables.ca_roots.scan() if root.active), None)
+    if root is None or root.not_after.is_zero:
+        return
+    spans: dict[str, tuple[float, float]] = {"root": (root.not_before.unix_seconds, root.not_after.unix_seconds)}
+    if root.intermediate_certs:
+        from pyconsul_agent.server.ca.certificates import intermediate_validity, key_id
+
+        # A root that signs by itself has only its cross-signed copies there, which are meant to end.
+        if key_id(root.root_cert) != root.signing_key_id and any(span := intermediate_validity(root)):
+            spans["intermediate"] = span
+    for name, (begins, ends) in spans.items():
+        warned_s = min(CA_WARNED_S, CA_WARNED_SHARE * (ends - begins))
+        yield Lifetime("connect-ca", f"The {name} certificate of Connect's CA", begins, ends, warned_s)
+
+
+def unattended(store: Store) -> Steps[dict[str, str]]:
+    """The nodes without an agent whose checks nobody runs, and why."""
+    tables = store.tables
+    has_runners = any(entry.session for entry in tables.kvs.scan(RUNNER_KEYS))
+    has_runners = has_runners or tables.services.first("name", b"consul-esm") is not None
+    found: dict[str, str] = {}
+    for count, node in enumerate((yield from tables.nodes.scan_in_steps()), 1):
+        if not count % SLICE:
+            yield
+        is_marked = (node.meta or {}).get("external-node") == "true"
+        if has_runners if is_marked else tables.checks.get(check_key(node.node, SERF_HEALTH)):
+            continue
+        definitions = (check.definition for check in tables.checks.scan(node_prefix(node.node)))
+        if any(each.http or each.tcp or each.grpc or each.udp or each.h2ping for each in definitions):
+            lacking = "no agent with external_checks is at work" if is_marked else "the node is not marked as external"
+            found[node.node] = lacking
+    return found

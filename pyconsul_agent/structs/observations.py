@@ -1,0 +1,117 @@
+"""What an agent observes of itself and its cluster, and the reports that agents exchange. Findings are made of it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import field
+
+from pyconsul_agent.records import dataclass
+from pyconsul_agent.structs.base import record, struct, wire
+from pyconsul_agent.structs.member import MemberStatus
+
+
+@struct
+class ReportedFault:
+    """A finding as one agent tells it to another, whose clock may differ."""
+
+    kind: str = wire("Kind", default="")
+    severity: str = wire("Severity", default="")
+    node: str = wire("Node", default="")
+    summary: str = wire("Summary", default="")
+    age_s: int = wire("Age", default=0)
+
+
+@struct
+class Report:
+    """A question for an agent's findings, or the answer. `stamp` is the asker's monotonic time, and is sent back."""
+
+    sender: str = wire("From", default="")
+    stamp: float = wire("Stamp", default=0.0)
+    is_answer: bool = wire("Answer", default=False)
+    wall_ns: int = wire("Time", default=0)
+    leads: bool = wire("Leads", default=False)
+    faults: tuple[ReportedFault, ...] = wire("Findings", default=())
+    omitted: int = wire("Omitted", default=0)
+    """How many more did not fit into the packet."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Peer:
+    """Another member of the pool. `report` and `clock_ahead_s` are None without a recent answer."""
+
+    name: str
+    status: MemberStatus = MemberStatus.ALIVE
+    is_server: bool = False
+    can_report: bool = True
+    report: Report | None = None
+    clock_ahead_s: float | None = None
+
+
+@record
+class Lifetime:
+    """When a certificate is valid, in seconds since 1970. `family` begins the kinds of its findings."""
+
+    family: str
+    what: str
+    begins: float
+    ends: float
+    warned_s: float
+
+
+@record
+class JudgedServer:
+    """A server of the raft configuration as the leader has just seen it: why it is silent, or how it lags."""
+
+    name: str
+    is_voter: bool
+    silence: str = ""
+    lag: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerObservations:
+    """What only a server can see."""
+
+    leads: bool = False
+    judged: tuple[JudgedServer, ...] = ()
+    """Empty unless it leads and has asked the servers."""
+    expected_servers: int = 0
+    divergence: tuple[str, ...] = ()
+    journal_fails: bool = False
+    lacks_connect_ca: bool = False
+    lifetimes: tuple[Lifetime, ...] = ()
+    unattended: Mapping[str, str] = field(default_factory=dict)
+    """Nodes with checks that nobody runs, and why."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observations:
+    """One look. The defaults are those of a healthy agent."""
+
+    node: str
+    wall_s: float = 0.0
+    is_server: bool = False
+    peers: tuple[Peer, ...] = ()
+    server: ServerObservations = field(default_factory=ServerObservations)
+    leaderless: str = ""
+    """Why it knows no leader."""
+    call_errors: Mapping[str, str] = field(default_factory=dict)
+    """By server, if none of those that were called has answered."""
+    join_error: str = ""
+    """Of the last join, while it knows no living member."""
+    name_taken_by: str = ""
+    wrong_keys: Mapping[str, str] = field(default_factory=dict)
+    """Hosts whose gossip cannot be read here, and why."""
+    lifetimes: tuple[Lifetime, ...] = ()
+    unfit_certificates: tuple[str, ...] = ()
+    lacks_agent_token: bool = False
+    unknown_tokens: tuple[str, ...] = ()
+    """Keys below `acl.tokens`."""
+    has_synced: bool = True
+    node_denied: bool = False
+    refusals: Mapping[str, str] = field(default_factory=dict)
+    """What the servers do not register, and their answer."""
+    disk: tuple[int, int] | None = None
+    """Free and total bytes of the data directory."""
+    unseen: tuple[str, ...] = ()
+    """What could not be observed."""

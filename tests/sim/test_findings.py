@@ -1,0 +1,317 @@
+"""Faults of a cluster with ACLs and TLS: each is named in time, on the sick machine and on another, until its cure."""
+
+import asyncio
+import base64
+import errno
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.version import VERSION
+from tests.support.acl_cluster import rule
+from tests.support.certificates import DAY, Authority, p256_key
+from tests.support.secured_cluster import authority, simulate
+
+NAMED_WITHIN_S = 30.0
+DAY_S = 86_400
+MIB = 1 << 20
+UNKNOWN_SECRET = "00000000-0000-4000-8000-00000000dead"
+
+# Each fault is a generator: it breaks the agent `sick`, yields, and cures it.
+
+
+def certificate(*, restart=False, **how):
+    async def fault(site, sick):
+        async def apply():
+            await (site.restart(sick) if restart else site.nodes[sick].agent.reload())
+
+        site.certify(sick, **{key: value() if callable(value) else value for key, value in how.items()})
+        await apply()
+        yield
+        site.certify(sick)
+        await apply()
+
+    return fault
+
+
+def own_ca(valid):
+    async def fault(site, sick):
+        ca = Authority("Another CA", valid=valid)
+        async for _ in certificate(signer=ca, trusted=authority().pem + ca.pem)(site, sick):
+            yield
+
+    return fault
+
+
+def clock(ahead_s):
+    async def fault(site, sick):
+        site.nodes[sick].host.wall_offset_s += ahead_s
+        yield
+        site.nodes[sick].host.wall_offset_s -= ahead_s
+
+    return fault
+
+
+def disk(free_bytes):
+    async def fault(site, sick):
+        held = site.nodes[sick].host.disk
+        before, held.free_bytes = held.free_bytes, free_bytes
+        yield
+        held.free_bytes = before
+
+    return fault
+
+
+def token(kind, secret):
+    async def fault(site, sick):
+        await site.api(sick).ok(f"PUT /v1/agent/token/{kind}", {"Token": secret})
+        yield
+        await site.api(sick).ok(f"PUT /v1/agent/token/{kind}", {"Token": site.secrets[sick] if kind == "agent" else ""})
+
+    return fault
+
+
+def configured(**keys):
+    async def fault(site, sick):
+        node = site.nodes[sick]
+
+        async def start_with(flags):
+            await node.leave()
+            site.files(sick).remove_tree(f"{DATA_DIR}/serf")
+            node.flags = flags
+            await site.restart(sick)
+
+        before = node.flags
+        await start_with(before | keys)
+        yield
+        await start_with(before)
+
+    return fault
+
+
+async def deleted_token(site, sick):
+    await site.api("s1").revoke(site.secrets[sick])
+    yield
+    await site.create_token(sick, at="s1")
+
+
+async def refused_service(site, sick):
+    api = site.api(sick)
+    secret = await api.token(rule("service", "web", "write"))
+    await api.ok("GET /v1/agent/services", token=secret)  # the agent remembers its rights
+    await api.change(secret, rule("service", "web", "read"))
+    await api.ok("PUT /v1/agent/service/register", {"Name": "web"}, token=secret)
+    yield
+    await api.change(secret, rule("service", "web", "write"))
+
+
+async def killed(site, sick):
+    site.nodes[sick].kill(power_loss=True)
+    yield
+    await site.restart(sick)
+
+
+async def left(site, sick):
+    await site.nodes[sick].leave()
+    yield
+    await site.restart(sick)
+
+
+async def lost_quorum(site, sick):
+    others = [node for node in site.cluster.servers if node.name != sick]
+    for node in others:
+        node.kill()
+    yield
+    for node in others:
+        await site.restart(node.name)
+
+
+async def strict_autopilot(site, sick):
+    line = "PUT /v1/operator/autopilot/configuration"
+    before = await site.api("c1").ok(line.replace("PUT", "GET"))
+    await site.api("c1").ok(line, before | {"LastContactThreshold": "1ns"})
+    yield
+    await site.api("c1").ok(line, before)
+
+
+async def no_udp(site, sick):
+    others = [node.host for node in site.nodes.values() if node.name != sick]
+    for loss in (1.0, 0.0):
+        for host in others:
+            site.world.network.set_link(site.nodes[sick].host, host, loss=loss)
+        if loss:
+            yield
+
+
+async def stuck_journal(site, sick):
+    held = site.nodes[sick].host.disk
+    held.fail("write", errno.EACCES, prefix=f"{DATA_DIR}/raft/history", count=1000)
+    await site.api("c1").ok("PUT /v1/kv/a", "1")
+    yield
+    held.clear_faults()
+
+
+async def peer_upstream(site, sick):
+    proxy = {
+        "DestinationServiceName": "web",
+        "Upstreams": [{"DestinationName": "db", "DestinationPeer": "far", "LocalBindPort": 1}],
+    }
+    service = {"Service": "proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy}
+    await site.api("c1").ok("PUT /v1/catalog/register", {"Node": "far", "Address": "10.0.0.99", "Service": service})
+    yield
+    await site.api("c1").ok("PUT /v1/catalog/deregister", {"Node": "far"})
+
+
+def external_check(meta):
+    async def fault(site, sick):
+        check = {"CheckID": "up", "Name": "up", "Status": "passing", "Definition": {"TCP": "10.0.0.11:8500"}}
+        node = {"Node": "db", "Address": "10.0.0.99", "NodeMeta": meta, "Check": check}
+        await site.api("c1").ok("PUT /v1/catalog/register", node)
+        yield
+        await site.api("c1").ok("PUT /v1/catalog/deregister", {"Node": "db"})
+
+    return fault
+
+
+async def ending_connect_ca(site, sick):
+    async def rotate(valid):
+        ca = Authority("Connect", make_key=p256_key, valid=valid)
+        body = {"Provider": "consul", "Config": {"PrivateKey": ca.key_pem, "RootCert": ca.pem}}
+        await site.api("c1").ok("PUT /v1/connect/ca/configuration", body | {"ForceWithoutCrossSigning": True})
+
+    await rotate((-300 * DAY, 10 * DAY))
+    yield
+    await rotate((-DAY, 3000 * DAY))
+
+
+@dataclass
+class Row:
+    """`sick` is a client, `leader` or `follower`. `node` is where the finding is, if not there.
+
+    `elsewhere`: the finding that others have instead.
+    """
+
+    fault: Callable
+    sick: str
+    kind: str
+    severity: str = "critical"
+    words: str = ""
+    node: str | None = None
+    elsewhere: tuple[str, str, str] | None = None
+
+
+PAST, FUTURE, SOON = (-9 * DAY, -DAY), (DAY, 400 * DAY), (-DAY, 5 * DAY)
+OTHER_KEY = base64.b64encode(b"o" * 32).decode()
+STRANGER = ("gossip-key-wrong", "warning", "10.0.0.21")
+CERTIFICATES = {
+    "client's certificate expired": Row(certificate(valid=PAST, restart=True), "c1", "certificate-expired", words="cert.pem"),
+    "leader's certificate expired": Row(certificate(valid=PAST), "leader", "certificate-expired"),
+    "certificate ends soon": Row(certificate(valid=SOON), "c1", "certificate-expiring", "warning"),
+    "certificate not yet valid": Row(certificate(valid=FUTURE), "follower", "certificate-not-yet-valid"),
+    "CA expired": Row(own_ca(PAST), "c1", "ca-expired", words="Another CA"),
+    "CA ends soon": Row(own_ca(SOON), "follower", "ca-expiring", "warning"),
+    "CA not yet valid": Row(own_ca(FUTURE), "c1", "ca-not-yet-valid"),
+    "certificate of another CA": Row(certificate(signer=lambda: Authority("Other"), restart=True), "c1", "certificate-refused", words="refuses this agent's certificate"),
+    "another CA is trusted": Row(certificate(trusted=lambda: Authority("Other").pem, restart=True), "c1", "certificate-refused", words="unknown authority"),
+    "server with a client's certificate": Row(certificate(subject="client.dc1.consul", restart=True), "follower", "certificate-unfit", words="server.dc1.consul"),
+    "Connect's root ends soon": Row(ending_connect_ca, "leader", "connect-ca-expiring", "warning", node=""),
+}  # fmt: skip
+MACHINES = {
+    "client's clock behind": Row(clock(-2 * DAY_S), "c1", "clock-skew", words="2 days behind"),
+    "leader's clock ahead": Row(clock(4 * DAY_S), "leader", "clock-skew", words="4 days ahead"),
+    "follower's clock drifts": Row(clock(45), "follower", "clock-skew", "warning", words="45 seconds ahead"),
+    "disk nearly full": Row(disk(500 * MIB), "follower", "disk-space", "warning", words="500 of 20480 MiB"),
+    "disk full": Row(disk(0), "c1", "disk-space"),
+    "journal cannot be written": Row(stuck_journal, "follower", "journal-unwritable", "warning"),
+    "other gossip key": Row(configured(encrypt=OTHER_KEY), "c1", "gossip-key-wrong", elsewhere=STRANGER),
+    "no gossip key": Row(configured(encrypt=""), "c1", "gossip-key-wrong", elsewhere=STRANGER),
+    "client without TLS": Row(configured(verify_incoming=False, verify_server_hostname=False), "c1", "servers-unreachable"),
+}  # fmt: skip
+REGISTRATIONS = {
+    "no agent token": Row(token("agent", ""), "c1", "token-missing"),
+    "agent token deleted": Row(deleted_token, "c1", "token-unknown", words="acl.tokens.agent"),
+    "server's token deleted": Row(deleted_token, "follower", "token-unknown", words="acl.tokens.agent"),
+    "unknown token for DNS": Row(token("dns", UNKNOWN_SECRET), "c1", "token-unknown", words="acl.tokens.dns"),
+    "service refused": Row(refused_service, "c1", "registration-refused"),
+    "upstream at a peer": Row(peer_upstream, "follower", "divergence", "warning", node=""),
+    "no runner of external checks": Row(external_check({"external-node": "true"}), "leader", "check-unattended", "warning", node="*"),
+    "external node without its mark": Row(external_check({}), "follower", "check-unattended", "warning", node="*"),
+}  # fmt: skip
+SERVERS = {
+    "client switched off": Row(killed, "c1", "agent-failed", "unknown"),
+    "server switched off": Row(killed, "follower", "server-missing"),
+    "server left": Row(left, "follower", "no-failure-tolerance", "warning", node=""),
+    "server hears its leader too seldom": Row(strict_autopilot, "follower", "server-lagging", "warning"),
+    "server cut off by TLS": Row(certificate(valid=PAST, restart=True), "follower", "server-silent", words="x509"),
+    "UDP is blocked": Row(no_udp, "c1", "agent-silent", "unknown", node="*"),
+    "quorum lost": Row(lost_quorum, "follower", "no-leader", words="no quorum", node=""),
+}  # fmt: skip
+TABLES = {"certificates": CERTIFICATES, "machines": MACHINES, "registrations": REGISTRATIONS, "servers": SERVERS}
+
+
+async def named(site, asked, row, sick, deadline):
+    """Wait for the metric, which nobody's request must have brought about; then the route and the command agree."""
+    kind, severity, words = row.kind, row.severity, row.words
+    node = sick if row.node is None else row.node
+    if asked != sick and row.elsewhere:
+        (kind, severity, words), node = row.elsewhere, "*"
+    if asked.startswith("c") and asked != sick:
+        await site.findings(asked)  # only from now on a client asks other clients
+    while not (await site.gauges(asked)).get((kind, severity)):
+        assert site.world.loop.time() < deadline, (asked, await site.findings(asked))
+        await asyncio.sleep(1)
+    found = await site.findings(asked)
+    code, text = await site.troubleshoot(asked)
+    fitting = [each for each in found if (each["Kind"], each["Severity"]) == (kind, severity)]
+    assert [each for each in fitting if node in ("*", each["Node"]) and words in each["Summary"]], (asked, found)
+    assert f": {kind} since " in text, text
+    assert "all is well" not in text
+    assert code == any(each["Severity"] == "critical" for each in found), text
+
+
+@pytest.mark.parametrize("table", TABLES)
+def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
+    async def scenario(site):
+        for title, row in TABLES[table].items():
+            print(title)  # of a failure, the last one tells the row
+            leader = (await site.cluster.ready()).name
+            follower, third = (node.name for node in site.cluster.servers if node.name != leader)
+            sick = {"leader": leader, "follower": follower}.get(row.sick, row.sick)
+            fault = row.fault(site, sick)
+            await anext(fault)
+            deadline = site.world.loop.time() + NAMED_WITHIN_S
+            for asked in (third, sick, "c2"):
+                if site.nodes[asked].running:
+                    await named(site, asked, row, sick, deadline)
+            await anext(fault, None)
+            await site.until_well()
+            for name in site.nodes:
+                assert not any((await site.gauges(name)).values())
+        told = f"pyconsul {VERSION}: c1, c2, s1, s2, s3\nall is well\n"
+        assert await site.troubleshoot("c1") == (
+            0,
+            f"c1 is in a cluster of 5, its leader is {site.cluster.leader.ip}:8300\n{told}",
+        )
+
+    simulate(scenario)
+
+
+def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts():
+    async def scenario(site):
+        ledgers = []
+
+        async def calm(span_s):
+            """Every look of every agent is seen, since each lasts for seconds."""
+            for _ in range(span_s // 2):
+                await asyncio.sleep(2)
+                assert [each for ledger in ledgers for each in ledger.findings] == []
+
+        for name in 2 * list(site.nodes):
+            await site.restart(name)
+            await asyncio.sleep(30)
+            ledgers[:] = [node.agent._findings._ledger for node in site.nodes.values()]
+            await calm(420)
+
+    simulate(scenario, names=("s1", "s2", "s3", "c1"))

@@ -1,0 +1,153 @@
+"""Three simulated servers and two clients with ACLs, TLS and a gossip key, and what an operator is told about them."""
+
+import asyncio
+import base64
+import functools
+import io
+import re
+import time
+
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.commands.troubleshoot import examine, tell
+from pyconsul_agent.cli.http_api import Response
+from pyconsul_agent.sim.certificates import FOLDER, NAMES, SETTINGS
+from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
+from pyconsul_agent.sim.env import WALL_START_NS, make_env
+from pyconsul_agent.sim.world import World
+from tests.support.acl_cluster import API, ROOT, USER_ADDRESS
+from tests.support.certificates import DAY, SERVER, Authority
+
+KEY = base64.b64encode(b"k" * 32).decode()
+YEAR = (-365 * DAY, 365 * DAY)
+ADDRESSES = {"s1": "10.0.0.11", "s2": "10.0.0.12", "s3": "10.0.0.13", "c1": "10.0.0.21", "c2": "10.0.0.22"}
+GAUGE = re.compile(r'^consul_agent_findings\{kind="(.+)",severity="(.+)"\} (\d+)$', re.MULTILINE)
+
+
+@functools.cache
+def authority():
+    """The cluster's."""
+    return Authority()
+
+
+class Unasked(Exception):
+    """The command wants an answer that has not been fetched yet."""
+
+
+class Fetched:
+    """The command's HTTP client, which cannot wait in virtual time, over answers that were fetched for it."""
+
+    def __init__(self):
+        self.answers = {}
+
+    def get(self, path, query=None):
+        target = path + "".join(f"?{key}={value}" for key, value in (query or {}).items())
+        if target not in self.answers:
+            raise Unasked(target)
+        return self.answers[target]
+
+
+class SecuredCluster:
+    """`secrets` has each agent's own token, `recovery` that of its data directory."""
+
+    def __init__(self, world, names):
+        self.world = world
+        self.log = []
+        self.cluster = Cluster(world, verbose=self.log.append)
+        self.nodes = self.cluster.nodes
+        self.right_offset_s = time.time() - WALL_START_NS / 1e9  # OpenSSL judges certificates by the real clock
+        self._net = make_env(world, world.host(USER_ADDRESS)).net
+        self.secrets = {name: f"00000000-0000-4000-8000-0000000000{ADDRESSES[name][-2:]}" for name in names}
+        for name in names:
+            tokens = {"initial_management": ROOT, "agent": self.secrets[name]}
+            node = self.cluster.add(
+                name, ADDRESSES[name], **({"server": True, "bootstrap_expect": 3} if name[0] == "s" else {}),
+                retry_join=[ADDRESSES[each] for each in ("s1", "s2", "s3") if each != name], retry_interval="3s",
+                encrypt=KEY, acl={"enabled": True, "default_policy": "deny", "tokens": tokens}, log_level="INFO",
+                ports={"dns": -1, "serf_wan": -1}, connect={"enabled": True},
+                telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **SETTINGS,
+            )  # fmt: skip
+            node.host.wall_offset_s = self.right_offset_s
+            self.certify(name)
+
+    async def start(self):
+        """Until nothing is found anywhere."""
+        self.cluster.start(between_s=0.1)
+        leader = await self.cluster.ready()
+        for name in self.nodes:
+            await self.create_token(name, at=leader.name)
+        await self.until_well()
+
+    async def create_token(self, name, *, at):
+        """The agent token of a node."""
+        body = {"SecretID": self.secrets[name], "NodeIdentities": [{"NodeName": name, "Datacenter": "dc1"}]}
+        await self.api(at).ok("PUT /v1/acl/token", body)
+
+    def api(self, name):
+        """An agent's HTTP API."""
+        return API(self._net, self.nodes[name])
+
+    def files(self, name):
+        """A machine's files."""
+        return make_env(self.world, self.nodes[name].host).files
+
+    def certify(self, name, *, signer=None, trusted=None, valid=YEAR, subject=""):
+        """Put the files of TLS on a machine."""
+        subject = subject or (SERVER if self.nodes[name].is_server else "client.dc1.consul")
+        pair = (signer or authority()).sign(subject, valid=valid)
+        files = self.files(name)
+        files.make_dirs(FOLDER)
+        for path, text in zip(NAMES.values(), (trusted or authority().pem, *pair), strict=True):
+            files.write_atomic(path, text.encode())
+
+    async def restart(self, name):
+        """Stop an agent without a leave, if it runs, and start it."""
+        node = self.nodes[name]
+        await node.stop()
+        node.start()
+        await self.cluster.until(f"{name} runs", lambda: node.running, 30)
+
+    def recovery(self, name):
+        """The secret in an agent's `recovery.token`."""
+        return self.files(name).read(f"{DATA_DIR}/recovery.token").decode().strip()
+
+    async def findings(self, name):
+        """Those of the route, read with the recovery token."""
+        return (await self.api(name).ok("GET /v1/status/diagnosis", token=self.recovery(name)))["Findings"]
+
+    async def gauges(self, name):
+        """The metric, by kind and severity."""
+        _, text = await self.api(name).said("GET /v1/agent/metrics?format=prometheus", token=self.recovery(name))
+        return {(kind, severity): int(count) for kind, severity, count in GAUGE.findall(text)}
+
+    async def troubleshoot(self, name):
+        """The exit code and all that the command prints on a machine."""
+        fetched = Fetched()
+        while True:
+            try:
+                outcome = examine([fetched], lambda address, port: "")
+                break
+            except Unasked as unasked:
+                answer = await self.api(name).ask(f"GET {unasked}", token=self.recovery(name))
+                fetched.answers[str(unasked)] = Response(answer.status, answer.body)
+        text = io.StringIO()
+        return tell(Context(text, text, io.BytesIO(), {}, make_env=dict), outcome), text.getvalue()
+
+    async def until_well(self, within_s=60.0):
+        """Until no agent has a finding."""
+        deadline = self.world.loop.time() + within_s
+        while found := [each for name in self.nodes for each in await self.findings(name)]:
+            assert self.world.loop.time() < deadline, found
+            await asyncio.sleep(3)
+
+
+def simulate(scenario, names=tuple(ADDRESSES)):
+    """Run `scenario(SecuredCluster)` on a healthy cluster, in virtual time."""
+
+    async def whole(site):
+        await site.start()
+        await scenario(site)
+        await site.cluster.stop()
+        assert site.cluster.complaints == []
+
+    with World(seed=1, steps_max=10_000_000, time_max_s=10_000) as world:
+        world.run(whole(SecuredCluster(world, names)))
