@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from pyconsul_agent.server.node import ServerNode
 
 INTERVAL_S = 5.0
+QUICK_INTERVAL_S = 1.0
+"""During a start or an election, so that others are not told of it for long after its end."""
 MEMBERS_PER_INTERVAL = 64
 """For each so many members the pauses grow by their length, so a server's packets per second are bounded."""
 RECENT_INTERVALS = 3
@@ -84,7 +86,7 @@ class Findings:
         while True:
             async with self._turn:
                 await self._look()
-            await sleep(INTERVAL_S * self._scale)
+            await sleep((QUICK_INTERVAL_S if self._ledger.is_settling else INTERVAL_S) * self._scale)
 
     async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """The findings of a look at all members that has just been taken, for somebody who may read such nodes."""
@@ -106,6 +108,7 @@ class Findings:
         is_alone = not any(member.status is MemberStatus.ALIVE for member in others)
         if not options.server and clock.monotonic() >= self._wide_until:
             others = [member for member in others if _is_server(member)]
+        asked_at = clock.monotonic()
         await node.reports.ask([each for each in others if each.status is MemberStatus.ALIVE and release_of(each)])
         seen = Observations(node=options.node_name, is_server=options.server)
         for observe in (self._with_leader, self._with_tokens, self._with_disk):
@@ -115,7 +118,7 @@ class Findings:
         seen = replace(
             seen,
             wall_s=clock.wall_ns() / 1e9,
-            peers=tuple(map(self._peer, others)),
+            peers=tuple(self._peer(member, asked_at) for member in others),
             join_error=self._join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
             wrong_keys=node.wrong_keys(),
@@ -130,16 +133,19 @@ class Findings:
         node.reports.publish(self._ledger.told, leads=seen.server.leads)
         self._measure()
 
-    def _peer(self, member: Member) -> Peer:
+    def _peer(self, member: Member, asked_at: float) -> Peer:
         heard = self._node.reports.heard.get(member.name)
         if heard and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._scale:
             heard = None
+        report = heard.report if heard else None
+        if report and report.leads and report.stamp < asked_at:  # its faults still count, but not its good news
+            report = replace(report, leads=False)
         return Peer(
             name=member.name,
             status=member.status,
             is_server=_is_server(member),
             can_report=bool(release_of(member)),
-            report=heard.report if heard else None,
+            report=report,
             clock_ahead_s=heard.clock_ahead_s if heard else None,
         )
 

@@ -4,10 +4,11 @@ import asyncio
 import base64
 import errno
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
+from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.version import VERSION
 from tests.support.acl_cluster import rule
@@ -298,7 +299,11 @@ def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
     simulate(scenario)
 
 
-def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts():
+def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts(monkeypatch):
+    """Raft and gossip send less often than by default: their idle packets would take minutes to simulate."""
+    scaled = RaftConfig.scaled
+    monkeypatch.setattr(RaftConfig, "scaled", lambda multiplier: replace(scaled(multiplier), commit_timeout_s=5.0))
+
     async def scenario(site):
         ledgers = []
 
@@ -312,6 +317,9 @@ def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts():
             await site.restart(name)
             await asyncio.sleep(30)
             ledgers[:] = [node.agent._findings._ledger for node in site.nodes.values()]
-            await calm(420)
+            await calm(420)  # 8 times 450 s
 
-    simulate(scenario, names=("s1", "s2", "s3", "c1"))
+    simulate(
+        scenario, names=("s1", "s2", "s3", "c1"), performance={"raft_multiplier": 10},
+        autopilot={"last_contact_threshold": "3s"}, gossip_lan={"gossip_interval": "2s", "probe_interval": "5s"},
+    )  # fmt: skip

@@ -49,7 +49,7 @@ class Fetched:
 class SecuredCluster:
     """`secrets` has each agent's own token, `recovery` that of its data directory."""
 
-    def __init__(self, world, names):
+    def __init__(self, world, names, flags):
         self.world = world
         self.log = []
         self.cluster = Cluster(world, verbose=self.log.append)
@@ -64,7 +64,7 @@ class SecuredCluster:
                 retry_join=[ADDRESSES[each] for each in ("s1", "s2", "s3") if each != name], retry_interval="3s",
                 encrypt=KEY, acl={"enabled": True, "default_policy": "deny", "tokens": tokens}, log_level="INFO",
                 ports={"dns": -1, "serf_wan": -1}, connect={"enabled": True},
-                telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **SETTINGS,
+                telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **SETTINGS, **flags,
             )  # fmt: skip
             node.host.wall_offset_s = self.right_offset_s
             self.certify(name)
@@ -140,7 +140,7 @@ class SecuredCluster:
             await asyncio.sleep(3)
 
 
-def simulate(scenario, names=tuple(ADDRESSES)):
+def simulate(scenario, names=tuple(ADDRESSES), **flags):
     """Run `scenario(SecuredCluster)` on a healthy cluster, in virtual time."""
 
     async def whole(site):
@@ -150,4 +150,4 @@ def simulate(scenario, names=tuple(ADDRESSES)):
         assert site.cluster.complaints == []
 
     with World(seed=1, steps_max=10_000_000, time_max_s=10_000) as world:
-        world.run(whole(SecuredCluster(world, names)))
+        world.run(whole(SecuredCluster(world, names, flags)))

@@ -15,6 +15,9 @@ from pyconsul_agent.wire.go.gotypes import format_time
 TEXT_MAX = 400
 """Characters of a text: some come from peers."""
 AGE_S_MAX = 10 * 365 * 86_400
+SETTLING_KINDS = ("no-leader", "not-observed", "servers-unreachable", "join-failed")
+SETTLING_S = 20
+"""These are there at each start or election, and for no longer than this."""
 ORDER = {kind: place for place, kind in enumerate(KINDS)}
 
 Key = tuple[str, str, str]
@@ -41,6 +44,11 @@ class Ledger:
         merged = sorted(_merged(own, seen), key=_rank)
         self._shown_since = since = _continued(self._shown_since, merged, now)
         self.findings = tuple(_finding(fault, seen.wall_s - (now - since[_key(fault)])) for fault in merged)
+
+    @property
+    def is_settling(self) -> bool:
+        """Whether others are told of something that is likely to end within seconds."""
+        return any(each.kind in SETTLING_KINDS and each.age_s < SETTLING_S for each in self.told)
 
     def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """The findings for somebody who may read this agent and such nodes. What is hidden is said to be unknown."""

@@ -163,6 +163,8 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
     checks = (_or_none(api, f"/v1/health/node/{name}") or []) if leader else []
     alone = not any(state == ALIVE for other, state in members.items() if other != name)
     join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if alone else []
+    own, port = told.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
+    join = [address for address in join if split(address, port) != (own.get("Addr"), str(own.get("Port")))]
     return Seen(
         name=name,
         node_id=config["NodeID"],
@@ -174,7 +176,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         health=next((check["Status"] for check in checks if check["CheckID"] == "serfHealth"), ""),
         join_error=told["Stats"]["agent"].get("join_error", ""),
         name_taken_by=told["Stats"]["agent"].get("name_taken_by", ""),
-        dialled={address: dial(address, int(debug.get("SerfPortLAN") or 8301)) for address in join},
+        dialled={address: dial(address, port) for address in join},
         dns=next((url[len(UDP) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP)), ""),
         domain=(debug.get("DNSDomain") or "consul").strip("."),
         has_acls=debug.get("ACLsEnabled") is True,
