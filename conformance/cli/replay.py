@@ -114,6 +114,8 @@ ON_PURPOSE = {
     "agent-old-dc-flag": "we take the flags of 0.5",
     "agent-old-atlas-flag": "we take the flags of 0.5",
     "validate-old.json": "we take the keys of 0.5",
+    "double-dash-flag": "`members -detailed` asks for our release, which its error shows",
+    "members-detailed": "we show our release as a tag",
     "old-rpc-addr-flag": "we speak the old RPC",
     "env-rpc-addr-ignored": "we speak the old RPC",
 }

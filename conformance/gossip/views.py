@@ -52,7 +52,7 @@ def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
         row["Name"]: (
             WORDS.get(row["Status"], "?"),
             f"{row['Addr']}:{row['Port']}",
-            tuple(sorted(row["Tags"].items())),
+            tuple(sorted(tag for tag in row["Tags"].items() if tag[0] != "pyconsul")),  # which only Consul shows
         )
         for row in rows
     }

@@ -1,6 +1,20 @@
 groups:
   - name: consul
     rules:
+      # Every server counts the findings of the whole datacenter.
+      - alert: ConsulBroken
+        expr: max by (kind) (consul_agent_findings{severity="critical"}) > 0
+        for: 1m
+        annotations: {summary: "{{ $labels.kind }}: `pyconsul troubleshoot` says where, and what to do"}
+      - alert: ConsulWillBreak
+        expr: max by (kind) (consul_agent_findings{severity="warning"}) > 0
+        for: 10m
+        annotations: {summary: "{{ $labels.kind }}: `pyconsul troubleshoot` says where, and what to do"}
+      # Members that are Consul or an earlier release are always unobserved.
+      - alert: ConsulNotObserved
+        expr: max by (kind) (consul_agent_findings{severity="unknown", kind!="agent-unobserved"}) > 0
+        for: 10m
+        annotations: {summary: "{{ $labels.kind }}: the health of an agent is not known"}
       # Set 3 to your number of servers. They are counted because autopilot removes a dead one, and with it its target.
       - alert: ConsulServerDown
         expr: (sum(up{job="consul"}) or vector(0)) < 3

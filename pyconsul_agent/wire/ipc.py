@@ -27,7 +27,7 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.member import OURS, Member
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, plain, unpack
 
 T = TypeVar("T")
@@ -189,7 +189,7 @@ def member_row(member: Member) -> MemberRow:
         name=member.name,
         address=address,
         port=member.port,
-        tags=dict(member.tags),
+        tags={name: text for name, text in member.tags.items() if name != OURS},
         status=member.status.word,
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

@@ -4,11 +4,11 @@ import asyncio
 import base64
 import errno
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pytest
 
-from pyconsul_agent.raft.config import RaftConfig
+from pyconsul_agent.raft import replication
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.version import VERSION
 from tests.support.acl_cluster import rule
@@ -207,18 +207,35 @@ PAST, FUTURE, SOON = (-9 * DAY, -DAY), (DAY, 400 * DAY), (-DAY, 5 * DAY)
 OTHER_KEY = base64.b64encode(b"o" * 32).decode()
 STRANGER = ("gossip-key-wrong", "warning", "10.0.0.21")
 CERTIFICATES = {
-    "client's certificate expired": Row(certificate(valid=PAST, restart=True), "c1", "certificate-expired", words="cert.pem"),
+    "client's certificate expired": Row(
+        certificate(valid=PAST, restart=True), "c1", "certificate-expired", words="cert.pem"
+    ),
     "leader's certificate expired": Row(certificate(valid=PAST), "leader", "certificate-expired"),
     "certificate ends soon": Row(certificate(valid=SOON), "c1", "certificate-expiring", "warning"),
     "certificate not yet valid": Row(certificate(valid=FUTURE), "follower", "certificate-not-yet-valid"),
     "CA expired": Row(own_ca(PAST), "c1", "ca-expired", words="Another CA"),
     "CA ends soon": Row(own_ca(SOON), "follower", "ca-expiring", "warning"),
     "CA not yet valid": Row(own_ca(FUTURE), "c1", "ca-not-yet-valid"),
-    "certificate of another CA": Row(certificate(signer=lambda: Authority("Other"), restart=True), "c1", "certificate-refused", words="refuses this agent's certificate"),
-    "another CA is trusted": Row(certificate(trusted=lambda: Authority("Other").pem, restart=True), "c1", "certificate-refused", words="unknown authority"),
-    "server with a client's certificate": Row(certificate(subject="client.dc1.consul", restart=True), "follower", "certificate-unfit", words="server.dc1.consul"),
+    "certificate of another CA": Row(
+        certificate(signer=lambda: Authority("Other"), restart=True),
+        "c1",
+        "certificate-refused",
+        words="refuses this agent's certificate",
+    ),
+    "another CA is trusted": Row(
+        certificate(trusted=lambda: Authority("Other").pem, restart=True),
+        "c1",
+        "certificate-refused",
+        words="unknown authority",
+    ),
+    "server with a client's certificate": Row(
+        certificate(subject="client.dc1.consul", restart=True),
+        "follower",
+        "certificate-unfit",
+        words="server.dc1.consul",
+    ),
     "Connect's root ends soon": Row(ending_connect_ca, "leader", "connect-ca-expiring", "warning", node=""),
-}  # fmt: skip
+}
 MACHINES = {
     "client's clock behind": Row(clock(-2 * DAY_S), "c1", "clock-skew", words="2 days behind"),
     "leader's clock ahead": Row(clock(4 * DAY_S), "leader", "clock-skew", words="4 days ahead"),
@@ -228,8 +245,10 @@ MACHINES = {
     "journal cannot be written": Row(stuck_journal, "follower", "journal-unwritable", "warning"),
     "other gossip key": Row(configured(encrypt=OTHER_KEY), "c1", "gossip-key-wrong", elsewhere=STRANGER),
     "no gossip key": Row(configured(encrypt=""), "c1", "gossip-key-wrong", elsewhere=STRANGER),
-    "client without TLS": Row(configured(verify_incoming=False, verify_server_hostname=False), "c1", "servers-unreachable"),
-}  # fmt: skip
+    "client without TLS": Row(
+        configured(verify_incoming=False, verify_server_hostname=False), "c1", "servers-unreachable"
+    ),
+}
 REGISTRATIONS = {
     "no agent token": Row(token("agent", ""), "c1", "token-missing"),
     "agent token deleted": Row(deleted_token, "c1", "token-unknown", words="acl.tokens.agent"),
@@ -237,9 +256,11 @@ REGISTRATIONS = {
     "unknown token for DNS": Row(token("dns", UNKNOWN_SECRET), "c1", "token-unknown", words="acl.tokens.dns"),
     "service refused": Row(refused_service, "c1", "registration-refused"),
     "upstream at a peer": Row(peer_upstream, "follower", "divergence", "warning", node=""),
-    "no runner of external checks": Row(external_check({"external-node": "true"}), "leader", "check-unattended", "warning", node="*"),
+    "no runner of external checks": Row(
+        external_check({"external-node": "true"}), "leader", "check-unattended", "warning", node="*"
+    ),
     "external node without its mark": Row(external_check({}), "follower", "check-unattended", "warning", node="*"),
-}  # fmt: skip
+}
 SERVERS = {
     "client switched off": Row(killed, "c1", "agent-failed", "unknown"),
     "server switched off": Row(killed, "follower", "server-missing"),
@@ -248,7 +269,7 @@ SERVERS = {
     "server cut off by TLS": Row(certificate(valid=PAST, restart=True), "follower", "server-silent", words="x509"),
     "UDP is blocked": Row(no_udp, "c1", "agent-silent", "unknown", node="*"),
     "quorum lost": Row(lost_quorum, "follower", "no-leader", words="no quorum", node=""),
-}  # fmt: skip
+}
 TABLES = {"certificates": CERTIFICATES, "machines": MACHINES, "registrations": REGISTRATIONS, "servers": SERVERS}
 
 
@@ -301,8 +322,7 @@ def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
 
 def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts(monkeypatch):
     """Raft and gossip send less often than by default: their idle packets would take minutes to simulate."""
-    scaled = RaftConfig.scaled
-    monkeypatch.setattr(RaftConfig, "scaled", lambda multiplier: replace(scaled(multiplier), commit_timeout_s=5.0))
+    monkeypatch.setattr(replication, "HEARTBEAT_S", 1.0)
 
     async def scenario(site):
         ledgers = []

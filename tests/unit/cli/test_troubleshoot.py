@@ -1,5 +1,6 @@
 """`troubleshoot`: what is said about an agent that is not in its cluster."""
 
+import io
 import json
 import re
 import socket
@@ -7,8 +8,11 @@ from dataclasses import replace
 
 import pytest
 
+from pyconsul_agent.cli import recovery_token
+from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.troubleshoot import Seen, dial_member, dns_fault, faults_of
 from pyconsul_agent.sync import Agent
+from pyconsul_agent.version import VERSION
 from tests.unit.cli.test_commands import ask
 from tests.unit.cli.test_golden import CLOSED
 
@@ -88,18 +92,72 @@ SELF = {
 }
 
 
+IN_CLUSTER = {
+    "/v1/agent/self": SELF,
+    "/v1/agent/members": [
+        {"Name": "a", "Status": 1, "Tags": {"build": "1.10.11:", "pyconsul": "0.2.0"}},
+        {"Name": "b", "Status": 1, "Tags": {"build": "1.16.4:abc"}},
+        {"Name": "c", "Status": 1, "Tags": {"build": "1.10.11:"}},
+    ],
+    "/v1/status/leader": "10.0.0.1:8300",
+    "/v1/status/diagnosis": {"Reason": "", "Release": "0.2.0", "Findings": []},
+    "/v1/catalog/nodes": [{"Node": name, "ID": "1"} for name in "abc"],
+    "/v1/health/node/a": [{"CheckID": "serfHealth", "Status": "passing"}],
+}
+
+
+def with_finding(severity):
+    finding = {"Kind": "k", "Severity": severity, "Node": "b", "Summary": "So.", "Since": "then", "Action": "Do."}
+    return finding, agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Release": "0.2.0", "Findings": [finding]}})
+
+
 def test_an_agent_in_its_cluster():
-    answers = {
-        "/v1/agent/self": SELF,
-        "/v1/agent/members": [{"Name": "a", "Status": 1}, {"Name": "b", "Status": 1}],
-        "/v1/status/leader": "10.0.0.1:8300",
-        "/v1/status/diagnosis": {"Reason": ""},
-        "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}, {"Node": "b", "ID": "2"}],
-        "/v1/health/node/a": [{"CheckID": "serfHealth", "Status": "passing"}],
-    }
-    assert ask(["troubleshoot"], agent(answers))[:3] == (
-        0, "a is in a cluster of 2, its leader is 10.0.0.1:8300\n", ""
-    )  # fmt: skip
+    code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER))
+    assert (code, err) == (0, "")
+    assert out.splitlines() == [
+        "a is in a cluster of 3, its leader is 10.0.0.1:8300",
+        "Consul 1.16.4: b", "an earlier pyconsul: c", "pyconsul 0.2.0: a", "all is well",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(("severity", "code"), [("critical", 1), ("warning", 0), ("unknown", 0)])
+def test_only_a_critical_finding_fails_and_none_is_well(severity, code):
+    finding, answer = with_finding(severity)
+    ended, out, err, _ = ask(["troubleshoot"], answer)
+    assert (ended, err, "all is well" in out) == (code, f"{severity}: b: k since then\n    So.\n    Do.\n", False)
+    ended, out, err, _ = ask(["troubleshoot", "-format=json"], answer)
+    assert (ended, err, json.loads(out)["Findings"]) == (code, "", [finding])
+
+
+def test_an_agent_that_tells_no_findings_is_not_well():
+    code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Reason": ""}}))
+    assert (code, "all is well" in out) == (0, False)
+    assert err.startswith("unknown: a: agent-unobserved since ")
+
+
+@pytest.mark.parametrize(
+    ("values", "environ", "tokens"),
+    [
+        ({}, {}, ["local", ""]),
+        ({"http-addr": "[::1]:8500"}, {}, ["local", ""]),
+        ({"http-addr": "10.0.0.1:8500"}, {}, [""]),
+        ({"http-addr": "agent.example:8500"}, {}, [""]),
+        ({}, {"CONSUL_HTTP_TOKEN": "mine"}, ["mine"]),
+        ({"data-dir": "data", "http-addr": "10.0.0.1:8500"}, {"CONSUL_HTTP_TOKEN": "mine"}, ["local", "mine"]),
+        ({"data-dir": "data", "token": "mine"}, {}, ["mine"]),
+        ({"data-dir": "none"}, {}, [""]),
+    ],
+)
+def test_the_recovery_token_is_used_when_it_is_named_or_nothing_else_is(tmp_path, monkeypatch, values, environ, tokens):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "recovery.token").write_text("local\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(recovery_token, "DEFAULT_FOLDERS", ("missing", "data"))
+    flags = {"data-dir": "", "token": "", "token-file": "", **values}
+    problems = []
+    apis = recovery_token.clients(Context(io.StringIO(), io.StringIO(), io.BytesIO(), environ, dict, flags), problems)
+    assert [api.connection.token for api in apis] == tokens
+    assert bool(problems) == (values.get("data-dir") == "none")
 
 
 @pytest.mark.parametrize(("leader", "code"), [("10.0.0.1:8300", 0), ("", 1)])
@@ -112,7 +170,7 @@ def test_divergence_is_named_with_and_without_a_leader(leader, code):
         "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}],
     }
     ended, _, err, _ = ask(["troubleshoot"], agent(answers))
-    assert (ended, err.splitlines()[-2:]) == (code, ["divergence: one", "divergence: two"])
+    assert (ended, re.findall(r"divergence since .*\n +(.*)", err)) == (code, ["one", "two"])
 
 
 def test_a_restarted_follower_is_not_back_before_gossip_is():
@@ -120,6 +178,7 @@ def test_a_restarted_follower_is_not_back_before_gossip_is():
         "/v1/agent/self": {**SELF, "Stats": {"agent": {}, "raft": {"state": "Follower"}}},
         "/v1/agent/members": [{"Name": "a", "Status": 1}],
         "/v1/status/leader": "10.0.0.1:8300",
+        "/v1/status/diagnosis": {"Findings": []},
         "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}, {"Node": "b", "ID": "2"}],
     }
     assert ask(["troubleshoot"], agent(answers))[:3] == (
@@ -131,7 +190,7 @@ def test_an_agent_that_is_alone_is_told_what_to_do():
     answers = {"/v1/agent/self": SELF, "/v1/agent/members": [{"Name": "a", "Status": 1}]}
     code, out, err, _ = ask(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
-    assert err.splitlines() == [
+    assert err.splitlines()[-2:] == [
         "it knows no other member and was not told of any: start it with -retry-join=<address of a member>",
         "there is no leader: the servers do not say why",
     ]
@@ -155,6 +214,7 @@ def test_an_agent_that_wants_a_token():
 def test_the_agents_dns_is_asked_for_the_agent_itself():
     with Agent() as consul:
         assert ask(["troubleshoot", f"-http-addr={consul.url}"])[:3:2] == (0, "")
+        assert f"pyconsul={VERSION}" in ask(["members", "-detailed", f"-http-addr={consul.url}"])[1]
         seen = Seen(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
         assert dns_fault(seen) == f"but its DNS at {consul.dns} does not know it: NXDOMAIN for other.node.consul"
         assert dns_fault(replace(seen, name="x" * 64)).endswith(

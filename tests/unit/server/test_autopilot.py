@@ -18,6 +18,7 @@ from pyconsul_agent.server.leader.standing import (
     Moment,
     Removals,
     contact,
+    failure_tolerance,
     health_reply,
     judge,
     promotable,

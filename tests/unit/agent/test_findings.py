@@ -1,0 +1,138 @@
+"""The rules of findings, their history, and the reports that carry them."""
+
+import re
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from pyconsul_agent.agent.findings.kinds import HOLD_S, KINDS, OTHER
+from pyconsul_agent.agent.findings.ledger import TEXT_MAX, Ledger
+from pyconsul_agent.runtime.gossip.reports import REPORT_BYTES_MAX, REPORT_TYPE, Reports
+from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.observations import (
+    JudgedServer,
+    Lifetime,
+    Observations,
+    Peer,
+    Report,
+    ReportedFault,
+    ServerObservations,
+)
+from pyconsul_agent.wire import msgpack
+
+NOW_S = 1_800_000_000
+
+
+def judged(**seen):
+    """A ledger that has seen the same for long enough."""
+    ledger = Ledger()
+    for now in (0.0, HOLD_S):
+        ledger.take(Observations(node="a", wall_s=NOW_S + now, **seen), now)
+    return ledger
+
+
+def leading(*servers, **more):
+    return {"is_server": True, "server": ServerObservations(leads=True, judged=servers, **more)}
+
+
+def heard(name, ahead_s=0.0, *faults, leads=False):
+    return Peer(name=name, is_server=True, report=Report(leads=leads, faults=faults), clock_ahead_s=ahead_s)
+
+
+A, B, C = (JudgedServer(name, True) for name in "abc")
+GONE = Peer(name="d", is_server=True, status=MemberStatus.LEFT)
+NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
+
+
+@pytest.mark.parametrize(
+    ("seen", "found"),
+    [
+        ({}, ""),
+        (leading(A, expected_servers=1), ""),
+        ({**leading(A, B, C, expected_servers=3), "peers": (GONE,)}, ""),
+        ({**leading(A, B, C, expected_servers=5), "peers": (GONE,)}, "warning server-missing d"),
+        (leading(A, B, JudgedServer("c", False)), "warning no-failure-tolerance "),
+        (leading(), "unknown not-observed a"),
+        (leading(A, lacks_connect_ca=True), "critical connect-ca-missing "),
+        (leading(A, lifetimes=(Lifetime("connect-ca", "It", 0, 1, 0),)), "critical connect-ca-expired "),
+        ({"peers": (Peer(name="b", can_report=False),)}, "unknown agent-unobserved b"),
+        ({"peers": (Peer(name="b", report=Report(omitted=2)),)}, "unknown not-observed b"),
+        ({"has_synced": False}, "unknown not-observed a"),
+        ({"unseen": ("its disk",)}, "unknown not-observed a"),
+        ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
+        ({"join_error": "refused", "leaderless": "alone"}, "critical join-failed a, critical no-leader "),
+        ({"disk": (100 << 20, 128 << 20)}, ""),
+        ({"disk": (2 << 30, 1 << 40)}, ""),
+        ({"leaderless": "cut", "peers": (heard("b", 0, NO_LEADER),)}, "critical no-leader "),
+        ({"leaderless": "cut", "peers": (heard("b", leads=True),)}, "critical no-leader a"),
+        ({"is_server": True, "peers": (heard("b", 60, leads=True),)}, "warning clock-skew a"),
+        ({"is_server": True, "peers": (heard("b", 60, leads=True), heard("c"))}, "warning clock-skew b"),
+    ],
+)
+def test_observations_give_findings(seen, found):
+    assert ", ".join(f"{each.severity} {each.kind} {each.node}" for each in judged(**seen).findings) == found
+
+
+def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
+    ledger, lagging = Ledger(), leading(A, B, JudgedServer("c", True, lag="slow"))
+    for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
+        ledger.take(Observations(node="a", wall_s=now, **seen), now)
+        assert len(ledger.findings) == count
+    assert ledger.findings[0].since == "1970-01-01T00:00:10Z"
+
+
+def test_other_agents_are_told_no_name_of_a_service_check_or_external_node():
+    state = ServerObservations(divergence=("check secret",), unattended={"secret": "nobody"})
+    ledger = judged(refusals={'service "secret"': "denied"}, server=state)
+    assert ["secret" in repr(each) for each in ledger.findings] == [True] * 3
+    assert ["secret" in repr(each) for each in ledger.told] == [False] * 3
+
+
+def test_what_a_peer_tells_is_made_safe_to_show():
+    fault = ReportedFault(kind="later", severity="dire", node="b", summary="\x1b[2J\n" + "x" * 900, age_s=1 << 62)
+    (finding,) = judged(peers=(heard("b", 0, fault),)).findings
+    assert (finding.severity, finding.action, len(finding.summary)) == ("unknown", OTHER.action, TEXT_MAX)
+    assert finding.summary.isprintable()
+
+
+def test_the_manual_has_every_kind():
+    page = (Path(__file__).parents[3] / "docs" / "troubleshooting.md").read_text()
+    assert KINDS.keys() <= set(re.findall(r"`([a-z-]+)`", page))
+
+
+def exchange():
+    """Reports of `a`, which knows the member `b`, and what it sends."""
+    sent, members = [], {"b": Member(name="b", address="10.0.0.2", port=8301)}
+    clock = SimpleNamespace(monotonic=lambda: 100.0, wall_ns=lambda: NOW_S * 10**9)
+    return Reports("a", clock, Mock(), member=members.get, send=lambda to, data: sent.append((to, data))), sent
+
+
+def test_an_answer_fits_a_packet_and_says_how_much_is_left_out():
+    reports, sent = exchange()
+    reports.publish([ReportedFault(kind="k", summary="x" * 300)] * 10, leads=False)
+    reports.receive(REPORT_TYPE + msgpack.encode(Report(sender="b", stamp=7.5)))
+    ((to, data),) = sent
+    answer = msgpack.decode(Report, data[1:])
+    assert (to, answer.stamp, len(answer.faults) + answer.omitted) == (("10.0.0.2", 8301), 7.5, 10)
+    assert len(data) <= REPORT_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"\xc1",
+        msgpack.pack({"From": 1}),
+        msgpack.encode(Report(sender="stranger")),
+        msgpack.encode(Report(sender="b", stamp=100.0, is_answer=True)),
+        msgpack.encode(Report(sender="b", faults=(ReportedFault(summary="x" * 2000),))),
+    ],
+    ids=["empty", "no msgpack", "wrong type", "no member", "not asked", "too long"],
+)
+def test_a_bad_report_is_neither_answered_nor_kept(body):
+    reports, sent = exchange()
+    reports.publish([], leads=False)
+    reports.receive(REPORT_TYPE + body)
+    assert (sent, reports.heard) == ([], {})
