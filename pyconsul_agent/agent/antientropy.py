@@ -43,6 +43,7 @@ from pyconsul_agent.structs.methods import (
     CATALOG_REGISTER,
     HEALTH_NODE_CHECKS,
 )
+from pyconsul_agent.structs.observations import OWN_NODE
 from pyconsul_agent.structs.requests import DeregisterRequest, NodeSpecificRequest
 from pyconsul_agent.wire.netrpc import without_wrapping
 
@@ -107,7 +108,7 @@ class AntiEntropy:
         """What the servers refused when it was last written (`service "web"`, `its node`), and their answer."""
         self._keep_refusals(lambda entry: True)
         found = sorted(self._refusals.items(), reverse=True)
-        return {f'{kind} "{name}"' if name else "its node": error for (kind, name), error in found}
+        return {f'{kind} "{name}"' if name else OWN_NODE: error for (kind, name), error in found}
 
     def _keep_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
         """Forget those of what is no longer there, or does not stay."""

@@ -9,6 +9,9 @@ from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import record, struct, wire
 from pyconsul_agent.structs.member import MemberStatus
 
+OWN_NODE = "its node"
+"""Among `Observations.refusals`."""
+
 
 @struct
 class ReportedFault:

@@ -35,7 +35,7 @@ KINDS: Mapping[str, Kind] = {
     "certificate-not-yet-valid": _CHECK_CLOCK,
     "certificate-unfit": _NEW_CERTIFICATE,
     "certificate-refused": Kind("Give both agents valid certificates of a CA that both trust, and reload them."),
-    "gossip-key-wrong": Kind("Give the agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
+    "gossip-key-wrong": Kind("Give that agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
     "name-taken": Kind("Give one of the two another name with -node."),
     "join-failed": Kind("Check the join address, and that port 8301 is open for TCP and UDP."),
     "server-silent": Kind("Start that server, or read its log and check that ports 8300 and 8301 are open."),

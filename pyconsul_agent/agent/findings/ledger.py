@@ -111,7 +111,8 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
         merged += news
         known.update((fault.kind, fault.node) for fault in news)
     merged = [fault for fault in merged if fault.kind != "agent-silent" or ("server-silent", fault.node) not in known]
-    if seen.leaderless and not any(report.leads for report in reports):
+    knows_servers = seen.is_server or any(peer.is_server for peer in seen.peers)
+    if ("no-leader", seen.node) in known and knows_servers and not any(report.leads for report in reports):
         return _one_lack_of_leader(merged, seen)
     return merged
 

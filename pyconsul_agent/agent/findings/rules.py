@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pyconsul_agent.structs.base import GoTime, record
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
-from pyconsul_agent.structs.observations import Observations, Peer
+from pyconsul_agent.structs.observations import OWN_NODE, Observations, Peer
 from pyconsul_agent.wire.go.gotypes import format_time
 from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED
 
@@ -66,21 +66,25 @@ def _calls(seen: Observations) -> Iterator[Fault]:
         yield Fault("servers-unreachable", CRITICAL, seen.node, f"Its calls to servers fail ({server}: {error}).")
 
 
+def _key_error(seen: Observations) -> str:
+    return next((text for text in KEY_ERRORS if text in seen.join_error), "")
+
+
 def _gossip(seen: Observations) -> Iterator[Fault]:
     if seen.name_taken_by:
         yield Fault("name-taken", CRITICAL, seen.node, f"The node at {seen.name_taken_by} has the same name.")
-    if reason := next((text for text in KEY_ERRORS if text in seen.join_error), ""):
-        yield Fault("gossip-key-wrong", CRITICAL, seen.node, f"It has not the gossip key of those it joins ({reason}).")
+    if reason := _key_error(seen):
+        yield Fault("gossip-key-wrong", CRITICAL, seen.node, f"It lacks the gossip key of those it joins ({reason}).")
     elif seen.join_error:
         first = seen.join_error.strip().split("\n\t* ")[:2][-1]
         yield Fault("join-failed", CRITICAL if seen.leaderless else WARNING, seen.node, f"It cannot join ({first}).")
     for host, reason in seen.wrong_keys.items():
-        summary = f"The agent at {host} and {seen.node} have different gossip keys ({reason})."
-        yield Fault("gossip-key-wrong", WARNING, seen.node, summary, host)
+        summary = f"An agent at {host} tries to reach {seen.node} with another gossip key ({reason})."
+        yield Fault("gossip-key-wrong", WARNING, "", summary, host)
 
 
 def _leader(seen: Observations) -> Iterator[Fault]:
-    if seen.leaderless:
+    if seen.leaderless and not _key_error(seen):  # behind a wrong key the cluster may be well
         yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
 
 
@@ -124,6 +128,8 @@ def _tokens(seen: Observations) -> Iterator[Fault]:
 
 def _registrations(seen: Observations) -> Iterator[Fault]:
     for what, error in list(seen.refusals.items())[:LISTED_MAX]:
+        if what == OWN_NODE and seen.node_denied and (seen.lacks_agent_token or "agent" in seen.unknown_tokens):
+            continue  # the token's finding says it better
         summary = f"The servers refuse to register {what} ({error})."
         yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
     if not seen.has_synced and not seen.leaderless and not seen.call_errors:

@@ -22,6 +22,7 @@ from pyconsul_agent.records import dataclass
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import OURS
+from pyconsul_agent.version import CONSUL_VERSION
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 ALIVE = 1
@@ -192,8 +193,7 @@ def _release(tags: Mapping[str, str]) -> str:
     build = tags.get("build", "")
     if OURS in tags:
         return f"pyconsul {tags[OURS]}"
-    # Consul's build has a revision after the colon.
-    return "an earlier pyconsul" if build.endswith(":") else f"Consul {build.partition(':')[0]}"
+    return "an earlier pyconsul" if build == f"{CONSUL_VERSION}:" else f"Consul {build.partition(':')[0]}"
 
 
 def _or_none(api: API, path: str) -> Any:

@@ -21,6 +21,7 @@ from pyconsul_agent.structs.observations import (
     ServerObservations,
 )
 from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS
 
 NOW_S = 1_800_000_000
 
@@ -62,7 +63,8 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         ({"has_synced": False}, "unknown not-observed a"),
         ({"unseen": ("its disk",)}, "unknown not-observed a"),
         ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
-        ({"join_error": "refused", "leaderless": "alone"}, "critical join-failed a, critical no-leader "),
+        ({"join_error": "refused", "leaderless": "alone"}, "critical join-failed a, critical no-leader a"),
+        ({"join_error": NO_KEY_FITS, "leaderless": "alone"}, "critical gossip-key-wrong a"),
         ({"disk": (100 << 20, 128 << 20)}, ""),
         ({"disk": (2 << 30, 1 << 40)}, ""),
         ({"leaderless": "cut", "peers": (heard("b", 0, NO_LEADER),)}, "critical no-leader "),

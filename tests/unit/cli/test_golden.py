@@ -83,9 +83,10 @@ def case(command, name):
 # --- without an agent ----------------------------------------------------------------------------------------------
 
 OURS = {
-    "members/double-dash-flag",
     # flags of 0.5 - 0.7 that 1.10 refuses and we accept
     "agent-old-dc-flag", "agent-old-atlas-flag", "old-rpc-addr-flag", "validate-old.json",
+    # `members -detailed` asks for our release, which the address in its error shows
+    "double-dash-flag",
 }  # fmt: skip
 ALONE = [
     p
