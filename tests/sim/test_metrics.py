@@ -38,9 +38,9 @@ EVERYWHERE = {
 EVERYWHERE |= {f"consul.{name}" for name in EVERYWHERE if name.startswith(("members.", "state."))}
 ELSEWHERE = {
     "runtime.gc_pause_ns", "http.<method>.<path>", "fsm.<command>", "fsm.federation_state.<datacenter>",
-    "agent.tls.cert.expiry",
+    "agent.tls.cert.expiry", "agent.findings",
 }  # fmt: skip
-"""Proven by tests of their own: the first one below, the last in test_app_certificates, else test_telemetry_outlets."""
+"""Proven by their own tests: the first one below, else test_telemetry_outlets, test_app_certificates, test_findings."""
 
 
 class Measured:

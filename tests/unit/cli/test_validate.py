@@ -42,12 +42,6 @@ def test_servers_that_a_flag_may_name_are_only_a_warning(validate):
     assert (code, "auto_encrypt.tls needs retry_join or -retry-join" in said) == (0, True)
 
 
-def test_a_configuration_with_which_no_agent_starts_is_not_called_valid(validate, capsys):
-    validate({"pid_file": "run/pid"})
-    assert main(["validate", "a.json"], stdin=io.BytesIO(), environ={}) == 0
-    assert "no agent starts with it" in capsys.readouterr().out
-
-
 def test_an_option_without_effect_is_named(validate):
     assert validate({"protocol": 3}) == (0, "protocol is set, but has no effect in this version\n")
 
@@ -138,3 +132,9 @@ def test_no_certificate_is_made_that_its_ca_forbids(run, tmp_path):
 def test_a_token_file_with_more_than_the_token_is_named(run, text, cause):
     code, said = run("members -http-addr=unix://none -token-file=token.pem", token=text)
     assert (code, cause in said, "HUSH" in said) == (1, True, False)
+
+
+def test_a_configuration_with_which_no_agent_starts_is_not_called_valid(validate, capsys):
+    validate({"pid_file": "run/pid"})
+    assert main(["validate", "a.json"], stdin=io.BytesIO(), environ={}) == 0
+    assert "no agent starts with it" in capsys.readouterr().out
