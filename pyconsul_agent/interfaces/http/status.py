@@ -1,7 +1,9 @@
-"""`/v1/status/`: the leader, the raft peers, and (ours) why there is no leader."""
+"""`/v1/status/`: the leader, the raft peers, and (ours) what is wrong."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE
@@ -10,8 +12,12 @@ from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.structs.diagnosis import Diagnosis
+from pyconsul_agent.structs.diagnosis import Diagnosis, Finding
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS
+from pyconsul_agent.version import VERSION
+
+CurrentFindings = Callable[[Callable[[str], bool]], Awaitable[tuple[Finding, ...]]]
+"""The findings for somebody who may read such nodes."""
 
 
 class DiagnosingCaller(Caller, Protocol):
@@ -21,9 +27,10 @@ class DiagnosingCaller(Caller, Protocol):
 
 
 class Status:
-    """The handlers. Neither needs a token."""
+    """The handlers. Only the diagnosis needs a token."""
 
-    def __init__(self, caller: DiagnosingCaller, defaults: Defaults) -> None:
+    def __init__(self, caller: DiagnosingCaller, defaults: Defaults, findings: CurrentFindings) -> None:
+        self._findings = findings
         self._caller = caller
         self._defaults = defaults
 
@@ -45,5 +52,7 @@ class Status:
         return json_response(reply or [], request, pretty=self._defaults.pretty)
 
     async def diagnosis(self, request: Request) -> Response:
-        """Why there is no leader, as far as this agent can see. Our own route."""
-        return json_response(self._caller.diagnosis(), request, pretty=self._defaults.pretty)
+        """What is wrong with this agent and its cluster, and why there is no leader. Our own route."""
+        findings = await self._findings(lambda node: request.who is None or request.rights.node_read(node))
+        known = replace(self._caller.diagnosis(), release=VERSION, findings=findings)
+        return json_response(known, request, pretty=self._defaults.pretty)

@@ -148,3 +148,9 @@ def test_no_certificate_is_made_that_its_ca_forbids(run, tmp_path):
 def test_a_token_file_with_more_than_the_token_is_named(run, text, cause):
     code, said = run("members -http-addr=unix://none -token-file=token.pem", token=text)
     assert (code, cause in said, "HUSH" in said) == (1, True, False)
+
+
+def test_a_configuration_with_which_no_agent_starts_is_not_called_valid(validate, capsys):
+    validate({"pid_file": "run/pid"})
+    assert main(["validate", "a.json"], stdin=io.BytesIO(), environ={}) == 0
+    assert "no agent starts with it" in capsys.readouterr().out
