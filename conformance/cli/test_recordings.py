@@ -34,6 +34,6 @@ def setup(request):
             made.stop()
 
 
-@pytest.mark.parametrize(("setup", "run"), RUNS, indirect=["setup"])
+@pytest.mark.parametrize(("setup", "run"), RUNS, indirect=["setup"], scope="module")
 def test_a_command_says_what_was_recorded(setup, run):
     assert problems_of(run, setup) == []
