@@ -7,17 +7,18 @@ from collections.abc import Callable, Iterator, Mapping
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.standing import Standing
-from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import Store, check_key, node_prefix
+from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
+from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.observations import JudgedServer, Lifetime, ServerObservations
-from pyconsul_agent.structs.slices import SLICE, Steps
+from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
 
 CA_WARNED_S = 28 * 86_400.0
 CA_WARNED_SHARE = 0.25
 """Of a short life; an intermediate is renewed when half of it is over."""
 SCAN_INTERVAL_S = 10.0
 """Between two looks at what grows with the state."""
-RUNNER_KEYS = b"_external-checks/"
 
 
 class ServerObserver:
@@ -85,19 +86,17 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
 
 
 def unattended(store: Store) -> Steps[dict[str, str]]:
-    """The nodes without an agent whose checks nobody runs, and why."""
+    """The nodes without an agent whose checks nobody runs, and why.
+
+    A runner takes some time to report a new check, so its silence counts only once the leader has failed the check.
+    """
     tables = store.tables
-    has_runners = any(entry.session for entry in tables.kvs.scan(RUNNER_KEYS))
-    has_runners = has_runners or tables.services.first("name", b"consul-esm") is not None
+    has_esm = tables.services.first("name", b"consul-esm") is not None
     found: dict[str, str] = {}
-    for count, node in enumerate((yield from tables.nodes.scan_in_steps()), 1):
-        if not count % SLICE:
-            yield
-        is_marked = (node.meta or {}).get("external-node") == "true"
-        if has_runners if is_marked else tables.checks.get(check_key(node.node, SERF_HEALTH)):
+    for row in (yield from external_checks(store, Runners(store))):
+        node, check = tables.nodes.get(fold(row.node)), tables.checks.get(check_key(row.node, row.check_id))
+        if row.state != UNATTENDED or node is None or check is None or (has_esm and is_external(node)):
             continue
-        definitions = (check.definition for check in tables.checks.scan(node_prefix(node.node)))
-        if any(each.http or each.tcp or each.grpc or each.udp or each.h2ping for each in definitions):
-            lacking = "no agent with external_checks is at work" if is_marked else "the node is not marked as external"
-            found[node.node] = lacking
+        if not row.agent or row.reason in PROBLEMS.values() or check.output.startswith(NOT_RUN):
+            found.setdefault(row.node, row.reason)
     return found
