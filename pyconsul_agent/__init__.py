@@ -18,7 +18,16 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.agent import LocalAgent, LocalHealth, Member
     from pyconsul_agent.api.calls import Options, ReadOptions
     from pyconsul_agent.api.catalog import Catalog, CatalogService, NodeServices
-    from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Version
+    from pyconsul_agent.api.changes import (
+        Change,
+        ChangedField,
+        ChangeOptions,
+        Changes,
+        ConfigVersion,
+        Rollback,
+        RollbackStep,
+        Version,
+    )
     from pyconsul_agent.api.checks import Check, CheckOptions, ProbeOptions
     from pyconsul_agent.api.client import BlockingClient, Client
     from pyconsul_agent.api.connect.service import ServiceTLS
@@ -81,6 +90,7 @@ __all__ = [  # noqa: RUF022
     "Service", "ServiceInfo", "ServiceResolver", "ServiceTLS", "Session", "Sessions", "Snapshots", "Status", "Token",
     "TokenNotFound", "TooLarge", "TransactionFailed", "Txn", "TxnResult", "UnknownDatacenter", "WebService",
     "Change", "ChangeOptions", "Changes", "ChangesGone", "Version", "Limits", "__version__",
+    "ChangedField", "ConfigVersion", "Rollback", "RollbackStep",
 ]  # fmt: skip
 
 _NAMES = {
@@ -89,7 +99,7 @@ _NAMES = {
     "api.agent": "LocalAgent LocalHealth Member",
     "api.calls": "Options ReadOptions",
     "api.catalog": "Catalog CatalogService NodeServices",
-    "api.changes": "Change ChangeOptions Changes Version",
+    "api.changes": "Change ChangedField ChangeOptions Changes ConfigVersion Rollback RollbackStep Version",
     "api.checks": "Check CheckOptions ProbeOptions",
     "api.client": "BlockingClient Client",
     "api.connect.service": "ServiceTLS",

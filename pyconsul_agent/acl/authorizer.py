@@ -70,6 +70,15 @@ class NameRules(Generic[NameT]):
         """The most that any name gets that begins so."""
         return max(self._levels_below(start))
 
+    def names(self) -> list[NameT]:
+        """Those of all rules, exact or prefix."""
+        return [*self._exact, *self._prefixes]
+
+    def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
+        """The levels of names as they are spelled, for names in UTF-8."""
+        exact = {_key(name): level for name, level in self._exact.items()}
+        return NameRules(exact, dict(zip(map(_key, self._prefixes), self._prefix_levels, strict=True)), self.default)
+
     def _levels_below(self, start: NameT) -> list[int]:
         inside: list[int] = [level for name, level in self._exact.items() if name.startswith(start)]
         at = bisect_right(self._prefixes, start)

@@ -49,6 +49,11 @@ class ResolvedToken:
         return "" if self.token is None else self.token.accessor_id
 
     @property
+    def actor(self) -> str:
+        """What the journal calls the caller; empty if that is not known."""
+        return self.accessor_id or ("agent:token" if self.alias else "")
+
+    @property
     def is_anonymous(self) -> bool:
         """Whether the caller has sent no secret."""
         return self.token is not None and self.token.secret_id == ANONYMOUS

@@ -9,23 +9,29 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from http import HTTPStatus
 from typing import Any, Literal, TypedDict, cast
 
 from pyconsul_agent.api.caller import LOG, BlockingCaller, Caller, finish
-from pyconsul_agent.api.calls import Call, Query, ReadOptions, check_names, reading
-from pyconsul_agent.api.errors import ChangesGone, RequestFailed, RequestTimeout, is_passing
+from pyconsul_agent.api.calls import Call, Options, Query, ReadOptions, check_names, reading, writing
+from pyconsul_agent.api.errors import APIError, ChangesGone, RequestFailed, RequestTimeout, is_passing
+from pyconsul_agent.api.rows import Document, document
 from pyconsul_agent.api.transport import CONNECT_S, JITTER
 from pyconsul_agent.api.watching import PAUSE_S, PAUSE_S_MAX, POLL_S, WAIT_S, wait_text
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.errors import ConsulError
 
 PATH = "/v1/changes"
-Kind = Literal["kv", "node", "service", "check"]
+Kind = Literal["kv", "node", "service", "check", "config", "acl"]
+UNKNOWN = "unknown"
+"""The actor of a change of which the journal does not know who made it."""
+_NARROWING = ("op", "actor", "since", "until")
+"""An agent of an earlier release would pass over these parameters."""
 
 
 class _Selectors(TypedDict, total=False):
     kind: Kind | Sequence[Kind]
-    """Only changes of these kinds."""
+    """Only changes of these kinds; by default all but `config` and `acl`."""
     key: str
     """Only those of this key."""
     prefix: str
@@ -35,7 +41,23 @@ class _Selectors(TypedDict, total=False):
     node: str
     """Only those of this node, its instances and its checks."""
     values: bool
-    """With the values of keys, where the servers keep them."""
+    """With the values of keys and the bodies of config entries, where the servers keep them."""
+    node_checks: bool
+    """With `service`, also the checks of the nodes that had an instance."""
+    type: str
+    """Only config entries of this kind, or ACL objects of this type: "token", "policy", ..."""
+    name: str
+    """Only config entries and ACL objects with this name or ID."""
+    op: Literal["set", "delete"]
+    """Only writes, or only deletions."""
+    actor: str
+    """Only those of the token with this AccessorID, of a duty of the leader, or with "unknown" those of neither."""
+    since: datetime
+    """Only those from this time on. A time without zone is local."""
+    until: datetime
+    """Only those before this time."""
+    history: str
+    """The `history` of the answer that gave the index. With it, an index of another cluster is always noticed."""
 
 
 class ChangeOptions(_Selectors, ReadOptions, total=False):
@@ -54,13 +76,36 @@ class Version:
     value: bytes | None
     flags: int = 0
     deleted: bool = False
+    actor: str = field(default=UNKNOWN, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigVersion:
+    """What a config entry was from `index` on. `entry` is None if it was deleted then, or if it is not kept."""
+
+    index: int
+    time: datetime | None
+    entry: Document | None = field(hash=False)
+    deleted: bool = False
+    actor: str = UNKNOWN
+
+
+@dataclass(frozen=True, slots=True)
+class ChangedField:
+    """A field that an update changed. Without `has_values`, only its name is told."""
+
+    name: str
+    old: Any = field(default=None, hash=False)
+    new: Any = field(default=None, hash=False)
+    has_values: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a commit did to one key, node, service instance or check. Fields of other kinds are empty.
+    """What a commit did to a key, node, instance, check, config entry or ACL object. Fields of other kinds are empty.
 
-    `value` is None unless it is kept and asked for; `previous` is the version that a key had, if its value is kept.
+    `value` and `entry` are None unless they are kept and asked for; `previous` and `previous_entry` are what was
+    replaced, if it is kept. `actor` is an AccessorID, a duty as "leader:members", "unknown" or "hidden".
     """
 
     index: int
@@ -78,13 +123,25 @@ class Change:
     check_id: str = ""
     status: str = ""
     previous_status: str = ""
+    actor: str = UNKNOWN
+    action: str = ""
+    previous_session: str = ""
+    output: str = ""
+    fields: tuple[ChangedField, ...] = ()
+    type: str = ""
+    name: str = ""
+    id: str = ""
+    entry: Document | None = field(default=None, hash=False)
+    previous_entry: ConfigVersion | None = None
+    history: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
     """Changes, oldest first; it can be iterated. `index` is where to go on, `more` that a limit ended them.
 
-    The journal has everything after `since_index`, which was at `since_time`.
+    The journal has everything after `since_index`, which was at `since_time`. `history` goes with `index`.
+    `unattributed` says that a search by actor has passed over changes whose actor is not known.
     """
 
     index: int
@@ -92,6 +149,8 @@ class Changes:
     more: bool
     since_index: int
     since_time: datetime = field(compare=False)
+    history: str = field(default="", compare=False)
+    unattributed: bool = False
 
     def __iter__(self) -> Iterator[Change]:
         return iter(self.changes)
@@ -100,34 +159,107 @@ class Changes:
         return len(self.changes)
 
 
+@dataclass(frozen=True, slots=True)
+class RollbackStep:
+    """What a rollback does to a key; `value` is None for a deletion."""
+
+    key: str
+    action: Literal["create", "update", "delete"]
+    value: bytes | None = None
+    flags: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """The plan of a rollback, made from the state at `index`; `done` says whether it was carried out.
+
+    `reason` says why it is refused, and is empty otherwise. `locked` are the keys that are spared because a session
+    holds them, `missing` those whose earlier value is not kept. It is true unless it is refused.
+    """
+
+    index: int
+    done: bool
+    reason: str
+    steps: tuple[RollbackStep, ...]
+    locked: tuple[str, ...]
+    missing: tuple[str, ...]
+
+    def __bool__(self) -> bool:
+        return not self.reason
+
+
+def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
+    """`query` has the prefix, which may be empty."""
+
+    def plan(answer: Any) -> Rollback:
+        steps = (RollbackStep(row["Key"], row["Action"], _value(row), row.get("Flags", 0)) for row in answer["Steps"])
+        names = tuple(answer["Locked"]), tuple(answer["Missing"])
+        return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names)
+
+    call = writing("PUT", f"{PATH}/rollback", plan, options, query={**query, "values": True})
+    return replace(call, accepted=(HTTPStatus.CONFLICT,))
+
+
+def forget_values(key: str, options: Options) -> Call[list[str]]:
+    """The names of the servers that have not confirmed it."""
+    if not key:
+        raise ValueError("a key is missing")
+    return writing("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query={"key": key})
+
+
 def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
     """One request; `query` says from where, and how many."""
     check_names(options, ChangeOptions.__optional_keys__)
     if options.get("key") == "":
         raise ValueError("a key is missing")  # left out, it would select everything
-    selectors = {name: value for name, value in options.items() if name in _Selectors.__optional_keys__}
-    shared = {name: value for name, value in options.items() if name not in selectors}
-    call = reading(PATH, _changes, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
+    selectors = {
+        name.replace("_", "-"): value.astimezone().isoformat() if isinstance(value, datetime) else value
+        for name, value in options.items()
+        if name in _Selectors.__optional_keys__
+    }
+    shared = {name: value for name, value in options.items() if name not in _Selectors.__optional_keys__}
+    narrowing = [name for name in _NARROWING if options.get(name)]
+
+    def read(answer: Any) -> Changes:
+        if narrowing and "Unattributed" not in answer:
+            raise APIError(f"the agent is of an earlier release, which cannot select changes by {narrowing[0]}")
+        return _changes(answer)
+
+    call = reading(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
     call.is_blocking = False  # its index is a position, which a watch would move past the changes
     return call
 
 
 def _changes(answer: Any) -> Changes:
-    since = answer["Since"]
-    changes = tuple(map(_change, answer["Changes"]))
-    return Changes(answer["Index"], changes, answer["More"], since["Index"], datetime.fromisoformat(since["Time"]))
+    since, history = answer["Since"], answer.get("History", "")
+    changes = tuple(_change(row, history) for row in answer["Changes"])
+    reach = since["Index"], datetime.fromisoformat(since["Time"])
+    return Changes(answer["Index"], changes, answer["More"], *reach, history, answer.get("Unattributed", False))
 
 
-def _change(row: Any) -> Change:
+def _change(row: Any, history: str) -> Change:
     head = (row["Index"], datetime.fromisoformat(row["Time"]), row["Kind"], row["Op"])
+    fields = (ChangedField(f["Name"], f.get("Old"), f.get("New"), "New" in f) for f in row.get("Fields", ()))
+    every = {"actor": row.get("Actor", UNKNOWN), "action": row.get("Action", ""), "history": history}
+    was = row.get("Previous")
     if row["Kind"] == "kv":
-        was = row.get("Previous")
         previous = Version(was["Index"], None, _value(was), was["Flags"]) if was else None
-        return Change(*head, row["Key"], _value(row), row["Flags"], row["Session"], previous)
+        key = row["Key"], _value(row), row["Flags"], row["Session"], previous
+        return Change(*head, *key, previous_session=row.get("PreviousSession", ""), **every)
+    if "Type" in row:
+        return Change(
+            *head, type=row["Type"], name=row["Name"], id=row.get("ID", ""), entry=_entry(row), fields=tuple(fields),
+            previous_entry=ConfigVersion(was["Index"], None, _entry(was)) if was else None, **every,
+        )  # fmt: skip
     return Change(
         *head, node=row.get("Node", ""), service_id=row.get("ServiceID", ""), service_name=row.get("ServiceName", ""),
         check_id=row.get("CheckID", ""), status=row.get("Status", ""), previous_status=row.get("PreviousStatus", ""),
+        output=row.get("Output", ""), fields=tuple(fields), **every,
     )  # fmt: skip
+
+
+def _entry(row: Any) -> Document | None:
+    return document(row["Entry"]) if "Entry" in row else None
 
 
 def _value(row: Any) -> bytes | None:
@@ -144,7 +276,7 @@ class Follower:
     def __init__(self, caller: Caller, index: int | None, options: ChangeOptions) -> None:
         self._caller = caller
         self._call = read_changes(options, {})
-        self._index = index
+        self._index, self._history = index, options.get("history", "")
         self._waiting: deque[Change] = deque()
         if index is None:
             caller.preludes += (self._try_to_begin,)
@@ -170,9 +302,9 @@ class Follower:
     async def _begin(self, limit_s: float) -> None:
         if self._index is None:
             present = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
-            index = present.result(await self._caller.send_call(present, present.target(), limit_s)).index
+            found = present.result(await self._caller.send_call(present, present.target(), limit_s))
             if self._index is None:  # of two answers the first counts: no call has overtaken it
-                self._index = index
+                self._index, self._history = found.index, found.history
         self._let_calls_pass()
 
     def _let_calls_pass(self) -> None:
@@ -204,17 +336,17 @@ class Follower:
     async def _read(self, wait_s: float) -> None:
         call = self._call
         await self._begin(min(wait_s + POLL_S, CONNECT_S))
-        query = {**call.query, "index": self._index, "wait": wait_text(wait_s)}
+        query = {**call.query, "index": self._index, "history": self._history, "wait": wait_text(wait_s)}
         limit_s = wait_s * JITTER + (CONNECT_S if wait_s >= WAIT_S else POLL_S)
         found = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
-        self._index = found.index
+        self._index, self._history = found.index, found.history
+        if found.unattributed:
+            LOG.warning("the watch of changes passes over some whose actor is not known, up to index %d", found.index)
         self._waiting += found.changes
 
 
-async def versions(caller: Caller, key: str, limit: int, before: int, options: ReadOptions) -> list[Version]:
-    """The newest `limit` versions that the journal has of a key, below `before` (0: all), oldest first."""
+async def _newest(caller: Caller, asked: ChangeOptions, limit: int, before: int) -> list[Change]:
     changes: list[Change] = []
-    asked = cast("ChangeOptions", {**options, "key": key, "values": True})
     while len(changes) < limit:
         query = {"newest": True, "limit": min(limit - len(changes), 1000), "before": before or None}
         found = await caller.perform(read_changes(asked, query))
@@ -222,10 +354,31 @@ async def versions(caller: Caller, key: str, limit: int, before: int, options: R
         if not found.more:
             break
         before = changes[0].index
+    return changes
+
+
+async def config_versions(
+    caller: Caller, kind: str, name: str, limit: int, options: ReadOptions
+) -> list[ConfigVersion]:
+    """The newest `limit` versions that the journal has of a config entry, oldest first."""
+    if not (kind and name):
+        raise ValueError("a kind or a name is missing")
+    asked = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
+    changes = await _newest(caller, asked, limit, 0)
+    known = {each.previous_entry.index: each.previous_entry for each in changes if each.previous_entry}
+    for each in changes:
+        entry = known[each.index].entry if each.index in known else each.entry
+        known[each.index] = ConfigVersion(each.index, each.time, entry, each.op == "delete", each.actor)
+    return [known[index] for index in sorted(known)][-limit:]
+
+
+async def versions(caller: Caller, key: str, limit: int, before: int, options: ReadOptions) -> list[Version]:
+    """The newest `limit` versions that the journal has of a key, below `before` (0: all), oldest first."""
+    changes = await _newest(caller, cast("ChangeOptions", {**options, "key": key, "values": True}), limit, before)
     known = {each.previous.index: each.previous for each in changes if each.previous}
     for each in changes:  # a value may be known only from the change that ended it
         value = known[each.index].value if each.index in known else each.value
-        known[each.index] = Version(each.index, each.time, value, each.flags, each.op == "delete")
+        known[each.index] = Version(each.index, each.time, value, each.flags, each.op == "delete", each.actor)
     return [known[index] for index in sorted(known)][-limit:]
 
 

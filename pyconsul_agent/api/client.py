@@ -104,7 +104,7 @@ class Calls(Group[M]):
         wait: Duration = 0,
         **options: Unpack[ChangeOptions],
     ) -> Call[Changes]:
-        """What changed in keys, nodes, services and checks after `index`; without one, what the journal still has.
+        """What changed, and who changed it, after `index`; without one, what the journal still has.
 
         `newest` gives the last `limit` instead of the first; `wait` is how long to wait for one. Raises ChangesGone.
         """

@@ -83,10 +83,11 @@ class TransactionFailed(APIError):
 class ChangesGone(APIError):
     """The journal cannot vouch for all changes after that index: read the state again, and go on from `index`.
 
-    `index` is 0 where the servers keep no journal.
+    `index` is 0 where the servers keep no journal. `history` goes with it.
     """
 
     index = 0
+    history = ""
 
 
 class NoAnswer(RequestFailed):
@@ -187,9 +188,12 @@ _REWORDED: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
 """Go's decoders and the wrappers of its layers, in the order in which they are replaced."""
 
 
+_OF_THE_JOURNAL = ("/v1/changes", "/v1/changes/rollback")
+
+
 def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
     """The error for an answer with a bad status."""
-    if target.partition("?")[0] == "/v1/changes" and (gone := _gone(status, body)) is not None:
+    if target.partition("?")[0] in _OF_THE_JOURNAL and (gone := _gone(status, body)) is not None:
         gone.method, gone.target, gone.body = method, target, body
         return gone
     text = _explained(method, unquote(target.partition("?")[0]), status, body)
@@ -214,7 +218,7 @@ def _gone(status: int, body: bytes) -> ChangesGone | None:
     try:
         told = json.loads(body) if status == HTTPStatus.GONE else {}
         error = ChangesGone(str(told["Reason"])[:TEXT_CHARACTERS_MAX], HTTPStatus.GONE)
-        error.index = int(told["Index"])
+        error.index, error.history = int(told["Index"]), str(told.get("History", ""))
     except (ValueError, KeyError, TypeError):
         return None  # another refusal
     return error

@@ -12,6 +12,7 @@ from pyconsul_agent.api.calls import (
     MISSING,
     Call,
     Options,
+    Query,
     ReadOptions,
     body_of,
     command,
@@ -20,8 +21,8 @@ from pyconsul_agent.api.calls import (
     reading,
     writing,
 )
-from pyconsul_agent.api.changes import Version, version_at, versions
-from pyconsul_agent.api.errors import NotFound, refusal
+from pyconsul_agent.api.changes import Rollback, Version, forget_values, roll_back_tree, version_at, versions
+from pyconsul_agent.api.errors import LockConflict, NotFound, refusal
 from pyconsul_agent.api.operations import Blocking, Group, M, operation, procedure, watching
 from pyconsul_agent.api.rows import first, go, many, one
 
@@ -96,6 +97,7 @@ class KV(Group[M]):
         """Make `key` what its version `index` was, as a new version. Raises NotFound if that is not kept.
 
         False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists).
+        Raises LockConflict for a key that a session holds.
         """
         index, cas, reads = unsigned("index", index), checked_index(cas), cast("ReadOptions", options)
         entry = await self._caller.perform(_read_any_key(key, reads))
@@ -104,6 +106,8 @@ class KV(Group[M]):
             return False
         if index and index == present:
             return True
+        if entry is not None and entry.session:
+            raise LockConflict(f"{key!r} is a lock that the session {entry.session} holds")
         version = await version_at(self._caller, key, index, reads) if 0 < index < 2**63 else None
         if version is None:
             raise NotFound(f"the journal has no version {index} of {key!r}")
@@ -112,6 +116,31 @@ class KV(Group[M]):
         if version.value is None:
             raise NotFound(f"the value of version {index} of {key!r} is not kept (see history.kv_prefixes)")
         return await self._caller.perform(_replace_any_key(key, present, version.value, version.flags, options))
+
+    @operation
+    def rollback_tree(
+        self,
+        prefix: str,
+        index: int,
+        *,
+        dry_run: bool = False,
+        cas: int | None = None,
+        history: str = "",
+        **options: Unpack[Options],
+    ) -> Call[Rollback]:
+        """Make the keys under `prefix` what they were at `index`, all or none; held locks are spared.
+
+        `cas` is the `index` of a dry run's plan. The result is false, with a `reason`, if it is refused. Raises
+        ChangesGone.
+        """
+        position: Query = {"index": str(unsigned("index", index)), "history": history}
+        asked = {"prefix": [prefix], "dry-run": dry_run, "cas": checked_index(cas)}
+        return roll_back_tree({**position, **asked}, options)
+
+    @operation
+    def forget(self, key: str, **options: Unpack[Options]) -> Call[list[str]]:
+        """Erase the values of `key` from all journals; the names of the servers that have not confirmed it."""
+        return forget_values(key, options)
 
     @operation
     def put(

@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, Unpack
+from typing import Any, Literal, Unpack, cast
 
 from pyconsul_agent.api.calls import MISSING, Call, Options, ReadOptions, command, escaped, given, reading, writing
-from pyconsul_agent.api.kv import checked_index
-from pyconsul_agent.api.operations import Group, M, operation
+from pyconsul_agent.api.changes import ConfigVersion, config_versions
+from pyconsul_agent.api.errors import NotFound
+from pyconsul_agent.api.kv import checked_index, unsigned
+from pyconsul_agent.api.operations import Group, M, operation, procedure
 from pyconsul_agent.api.rows import Document, document, documents, go, many, one, optional
 
 INTENTIONS = "/v1/connect/intentions"
 CONFIG = "/v1/config"
+VERSIONS_MAX = 10_000
+"""Of a config entry, among which a rollback looks."""
 CA_PATH = "/v1/connect/ca"
 
 
@@ -104,6 +108,14 @@ class Intentions(Group[M]):
         return reading(f"{INTENTIONS}/check", lambda found: one(bool)(found.get("Allowed")), options, query)
 
 
+def _writable(entry: Document) -> Document:
+    """Without what the old API of intentions notes in its sources, which a config entry may not set."""
+    if entry["Kind"] != "service-intentions":
+        return entry
+    sources = [{name: value for name, value in each.items() if "Legacy" not in name} for each in entry["Sources"]]
+    return {**entry, "Sources": sources}
+
+
 class ConfigEntries(Group[M]):
     """`consul.config`. An entry is a document as `consul config write` takes it: `{"Kind": ..., "Name": ...}`."""
 
@@ -126,6 +138,27 @@ class ConfigEntries(Group[M]):
     def delete(self, kind: str, name: str, **options: Unpack[Options]) -> Call[None]:
         """Remove an entry; one that is not there is no error."""
         return command("DELETE", f"{CONFIG}/{escaped(kind)}/{escaped(name)}", options)
+
+    @procedure
+    async def history(
+        self, kind: str, name: str, *, limit: int = 100, **options: Unpack[ReadOptions]
+    ) -> list[ConfigVersion]:
+        """The last `limit` versions that the journal has of an entry, oldest first."""
+        return await config_versions(self._caller, kind, name, unsigned("limit", limit), options)
+
+    @procedure
+    async def rollback(self, kind: str, name: str, index: int, **options: Unpack[Options]) -> bool:
+        """Make an entry what its version `index` was; False if it is written meanwhile. Raises NotFound."""
+        reads, path = cast("ReadOptions", options), f"{CONFIG}/{escaped(kind)}/{escaped(name)}"
+        present = await self._caller.perform(reading(path, _entry, reads, accepted=MISSING))
+        cas = {"cas": 0 if present is None else present["ModifyIndex"]}
+        known = await config_versions(self._caller, kind, name, VERSIONS_MAX, reads)
+        version = next((each for each in known if each.index == index), None)
+        if version is None or (version.entry is None and not version.deleted):
+            raise NotFound(f"the journal does not have version {index} of {kind}/{name}")
+        if version.entry is not None:
+            return await self._caller.perform(writing("PUT", CONFIG, one(bool), options, _writable(version.entry), cas))
+        return present is None or await self._caller.perform(writing("DELETE", path, one(bool), options, None, cas))
 
     @operation
     def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Call[Document]:

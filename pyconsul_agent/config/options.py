@@ -436,6 +436,7 @@ class History:
     enabled: bool = flag(True)
     max_age: float = duration(72 * HOUR_S)
     max_bytes: int = integer(128 * 1024 * 1024)
+    max_value_bytes: int = integer(0)
     kv_prefixes: tuple[str, ...] = texts()
 
 

@@ -322,6 +322,8 @@ def _numbers(options: Options) -> None:
             raise ConfigError(f"cache.{name} must be strictly positive, was: {given:g}")
     if options.history.max_age < 1:
         raise ConfigError("history.max_age must be at least 1s; history.enabled = false switches the journal off")
+    if options.history.max_value_bytes and options.history.max_value_bytes < 65536:
+        raise ConfigError("history.max_value_bytes must be at least 65536, or 0 for as much as history.max_bytes")
     if options.history.max_bytes < 65536:
         raise ConfigError("history.max_bytes must be at least 65536; history.enabled = false switches the journal off")
     if options.dns_config.udp_answer_limit < 0:

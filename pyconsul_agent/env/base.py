@@ -153,6 +153,9 @@ class Files(Protocol):
     def read(self, path: str, *, bytes_max: int = -1) -> bytes:
         """The whole file, or its first `bytes_max` bytes."""
 
+    def read_parts(self, path: str, parts: Sequence[tuple[int, int]]) -> list[bytes]:
+        """For each start and end the bytes between them, as far as the file has them."""
+
     def write_atomic(
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True
     ) -> None:

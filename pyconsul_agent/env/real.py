@@ -15,7 +15,7 @@ import shutil
 import socket
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from pyconsul_agent.env import boot_clock
@@ -68,6 +68,13 @@ class RealFiles:
     def read(self, path: str, *, bytes_max: int = -1) -> bytes:
         with open(path, "rb") as file:
             return file.read(bytes_max)
+
+    def read_parts(self, path: str, parts: Sequence[tuple[int, int]]) -> list[bytes]:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            return [os.pread(descriptor, end - start, start) for start, end in parts]
+        finally:
+            os.close(descriptor)
 
     def write_atomic(
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True

@@ -40,6 +40,8 @@ class Assembler:
         if term != self._term:
             self._pending.clear()
             self._term = term
+        if info.num_chunks == 1 and not self._pending:
+            return data
         pieces = self._pending.setdefault(info.op_num, {})
         if any(piece.info.num_chunks != info.num_chunks for piece in pieces.values()):
             raise DecodeError("chunks of one operation disagree about their number")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 from pyconsul_agent.errors import DecodeError
@@ -23,7 +23,7 @@ from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
-from pyconsul_agent.wire.raft import decode_chunk_info
+from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info, decode_note
 
 DIGEST_BYTES = 16
 _LOG_VERIFIER = (bytes([CommandType.LOG_VERIFIER]), bytes([CommandType.LOG_VERIFIER | IGNORE_UNKNOWN]))
@@ -38,8 +38,8 @@ Measure = Callable[[int, str, str, float], None]
 class Observer(Recorder, Protocol):
     """Keeps a journal of changes."""
 
-    def applying(self, entry: LogEntry) -> None:
-        """The commits that follow are those of this entry."""
+    def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
+        """The commits that follow are those of this entry; the rest is its note (`wire.raft.encode_note`)."""
 
     def snapshotting(self) -> None:
         """A snapshot is taken of the state as it is now."""
@@ -47,6 +47,13 @@ class Observer(Recorder, Protocol):
 
 def _nowhere(message: str) -> None:
     """Warnings of a machine that nobody listens to."""
+
+
+@lru_cache(maxsize=NOTES_CACHED)  # all writes of a token have the same
+def _read_extensions(data: bytes) -> tuple[ChunkInfo, str, bytes]:
+    """Raises DecodeError."""
+    info = decode_chunk_info(data)
+    return info, *decode_note(info.next_extensions)
 
 
 class StateMachine:
@@ -83,9 +90,11 @@ class StateMachine:
         data = entry.data or b""
         if data[:1] in _LOG_VERIFIER:
             return None
+        actor, forgets = "", b""
         try:
             if entry.extensions:
-                whole = self._chunks.add(decode_chunk_info(entry.extensions), entry.term, data)
+                info, actor, forgets = _read_extensions(entry.extensions)
+                whole = self._chunks.add(info, entry.term, data)
                 if whole is None:
                     return None
                 data = whole
@@ -94,7 +103,7 @@ class StateMachine:
         except DecodeError as error:
             return error
         if self._observer is not None:
-            self._observer.applying(entry)
+            self._observer.applying(entry, actor, forgets)
         return self._command(entry.index, data)
 
     def _command(self, index: int, data: bytes) -> object:

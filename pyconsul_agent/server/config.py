@@ -25,6 +25,13 @@ class HistoryConfig:
     max_age_s: float
     max_bytes: int
     kv_prefixes: tuple[bytes, ...] = ()
+    max_value_bytes: int = 0
+    """0: as many as `max_bytes`."""
+
+    @property
+    def value_bytes_max(self) -> int:
+        """The budget of values."""
+        return self.max_value_bytes or self.max_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

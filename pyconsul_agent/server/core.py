@@ -9,6 +9,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.runtime.gossip.pool import GossipPool
@@ -16,7 +17,7 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.runtime.rpc.pool import RPCPool, call_timeout_for
+from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress, call_timeout_for
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
@@ -24,6 +25,8 @@ from pyconsul_agent.server.gossip_pools import make_pools
 from pyconsul_agent.server.history.keeping import Keeper
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import record
+from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
+from pyconsul_agent.structs.methods import HISTORY_HEAD
 from pyconsul_agent.telemetry.instruments import Instruments
 
 
@@ -86,6 +89,15 @@ def make_core(
         policy=SnapshotPolicy(interval_s=config.snapshot_interval_s, threshold=config.snapshot_threshold),
         meter=meters.raft,
     )
+    pool = RPCPool(dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s))
+
+    async def ask(server_id: str, request: JournalHeadRequest) -> JournalHead:
+        if (info := directory.by_id(server_id)) is None:
+            raise RPCError("the server is not known to gossip")
+        return await pool.call(
+            ServerAddress(info.name, info.address, info.port, info.datacenter), HISTORY_HEAD, request
+        )
+
     return Core(
         config=config,
         tokens=tokens,
@@ -96,9 +108,9 @@ def make_core(
         store=store,
         machine=machine,
         raft=raft,
-        history=Keeper(config, env, machine, raft, log.named("history")),
+        history=Keeper(config, env, machine, raft, ask, log.named("history")),
         dialer=dialer,
-        pool=RPCPool(dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s)),
+        pool=pool,
         lan=lan,
         wan=wan,
         directory=directory,

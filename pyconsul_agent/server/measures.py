@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
+from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.leader.standing import Standing, failure_tolerance
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import kind_of
@@ -41,7 +42,9 @@ class ServerMeasures:
         sessions: Callable[[], int],
         *,
         datacenter: str,
+        journal: Journal | None = None,
     ) -> None:
+        self._journal = journal
         self._raft = raft
         self._store = store
         self._members = members
@@ -53,6 +56,12 @@ class ServerMeasures:
     def read(self) -> Iterator[Gauge]:
         """Every gauge."""
         yield from self._of_raft()
+        if (journal := self._journal) is not None:
+            row_bytes, value_bytes = journal.sizes
+            yield "history.reach", journal.reach_s, {}
+            yield "history.failing", float(bool(journal.trouble)), {}
+            yield "history.bytes", row_bytes, {}
+            yield "history.value_bytes", value_bytes, {}
         watchers = len(self._store().watchers)
         yield "rpc.queries_blocking", watchers, {}
         yield "runtime.watchers", watchers, {}

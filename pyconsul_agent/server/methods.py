@@ -88,7 +88,8 @@ def offered(
         Health(store, blocking, near),
         KeyValues(store, raft, blocking, now, ready=consistency.ready),
         History(
-            core.history.journal, blocking, last_index=lambda: raft.last_index, settled=lambda: raft.settled,
+            core.history, store, raft, blocking, log, last_index=lambda: raft.last_index, settled=lambda: raft.settled,
+            servers=lambda: _server_names(core), applied=lambda: raft.applied_index, prove=consistency.prove,
             lists=config.acl is not None and config.acl.key_list_policy,
         ),
         Sessions(
@@ -122,6 +123,12 @@ def offered(
         replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication, gate)
     endpoints = [endpoint for family in families for endpoint in family.endpoints()]
     return Offered(endpoints, coordinates, federation, connect, replication)
+
+
+def _server_names(core: Core) -> dict[str, str]:
+    """Of raft's configuration, by ID; the address for one that gossip does not know."""
+    found = ((server, core.directory.by_id(server.id)) for server in core.raft.configuration()[0].servers or ())
+    return {server.id: server.address if info is None else info.name for server, info in found}
 
 
 def _of_mesh(

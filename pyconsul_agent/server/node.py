@@ -116,7 +116,7 @@ class ServerNode(ServerDelegate):
             self._make_snapshots(core, consistency, access.admit),
             ServerMeasures(
                 core.raft, lambda: core.store, core.lan.members, lambda: autopilot.standings, lambda: len(timers),
-                datacenter=config.datacenter,
+                datacenter=config.datacenter, journal=core.history.journal,
             ),
             LeaderWatch(
                 lambda: facts_of(core, self._bootstrapper.expect, self._search.names()), env.clock, log,
@@ -145,6 +145,7 @@ class ServerNode(ServerDelegate):
             datacenter=core.config.datacenter, worker=env.blocking.worker("snapshot archives"),
             wall_ns=env.clock.wall_ns, consistent=consistency.prove, reassert=self._leader.reassert,
             admit=lambda secret: admit("snapshot", SNAPSHOT, secret), log=log,
+            restored_behind=core.history.restored_behind,
         )  # fmt: skip
 
     def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env import inline
 from pyconsul_agent.errors import DecodeError, RPCError
@@ -47,12 +47,17 @@ REPLY_BYTES_MAX = 512 * 1024
 REPLIES_BYTES_MAX = 8 * 1024 * 1024
 
 
-def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
+def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
     """None if the token must be fetched, or is refused: the general path then says so, and counts that."""
     try:
-        who = tokens.at_once(secret)
+        return tokens.at_once(secret)
     except RPCError:
         return None
+
+
+def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
+    """Those of `known_caller`."""
+    who = known_caller(tokens, secret)
     return None if who is None else who.authorizer
 
 

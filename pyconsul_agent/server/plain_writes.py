@@ -10,9 +10,10 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
-from pyconsul_agent.server.plain_reads import known_rights
+from pyconsul_agent.server.plain_reads import known_caller
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.structs.methods import KVS_APPLY
+from pyconsul_agent.wire.raft import one_piece
 
 Ended = Callable[[Exception | None, float], None]
 
@@ -35,9 +36,12 @@ class ServerWrites:
         return not self._limiter.limits_writes and self._dispatcher.takes_writes()
 
     def propose(self, key: bytes, secret: str, command: bytes, ended: Ended) -> bool:
-        if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not rights.key_write(key)):
-            return False
-        return self._raft.propose(command, partial(self._ended, ended))
+        extensions = None
+        if self._has_acls:
+            if (who := known_caller(self._tokens, secret)) is None or not who.authorizer.key_write(key):
+                return False
+            extensions = one_piece(actor) if (actor := who.actor) else None
+        return self._raft.propose(command, partial(self._ended, ended), extensions)
 
     def _ended(self, ended: Ended, outcome: object, seconds: float) -> None:
         """`outcome` is None for a key that was set."""

@@ -10,6 +10,7 @@ from pyconsul_agent.errors import ConfigError, RaftError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.runtime.raft import recovery as raft_recovery
 from pyconsul_agent.runtime.raft.storage import RaftStorage
+from pyconsul_agent.server.history.folder import TERMS_FILE
 from pyconsul_agent.state.store import Store
 
 
@@ -39,5 +40,8 @@ async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], 
     finally:
         await storage.close()
         await worker.close()
+    if files.exists(terms := f"{directory}/history/{TERMS_FILE}"):  # the journal's positions of before are refused
+        files.remove(terms)
+        files.sync_dir(f"{directory}/history")
     raft_recovery.finished(files, directory)
     return True

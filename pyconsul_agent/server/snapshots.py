@@ -53,7 +53,7 @@ class Snapshots:
     """Answers snapshot requests of this server's own agent, of other servers and of clients.
 
     `consistent` proves what a consistent read needs, `reassert` makes the leader begin its duties anew, `admit` refuses
-    callers who may not, by their secrets: a snapshot holds all tokens.
+    callers who may not, by their secrets: a snapshot holds all tokens. `restored_behind` says where the log goes on.
     """
 
     def __init__(
@@ -70,7 +70,9 @@ class Snapshots:
         reassert: Callable[[], Awaitable[None]],
         admit: Callable[[str], Awaitable[None]],
         log: Log,
+        restored_behind: Callable[[SnapshotMeta], int] = lambda saved: saved.index,
     ) -> None:
+        self._restored_behind = restored_behind
         self._raft = raft
         self._leadership = leadership
         self._servers = servers
@@ -189,7 +191,7 @@ class Snapshots:
     async def _put_in_place(self, scratch: SnapshotSink, meta: SnapshotMeta) -> None:
         self._log.warn("restoring a snapshot", id=meta.id, index=meta.index, bytes=meta.size)
         try:
-            await self._raft.restore(scratch.chunks(), meta)
+            await self._raft.restore(scratch.chunks(), replace(meta, index=self._restored_behind(meta)))
         except DecodeError as error:
             raise RPCError(f"Raft error when restoring snapshot: failed to restore snapshot: {error}") from error
         except ConsulError as error:

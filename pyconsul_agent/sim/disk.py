@@ -11,7 +11,7 @@ import errno
 import os
 import posixpath
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 SECTOR_BYTES = 512
@@ -255,6 +255,10 @@ class SimFiles:
         inode = self._disk.inode(path)
         self._disk.check("read", path)
         return bytes(inode.data if bytes_max < 0 else inode.data[:bytes_max])
+
+    def read_parts(self, path: str, parts: Sequence[tuple[int, int]]) -> list[bytes]:
+        data = self.read(path)
+        return [data[start:end] for start, end in parts]
 
     def write_atomic(
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from pyconsul_agent.structs.base import GoTime, struct, wire
-from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
-from pyconsul_agent.structs.slices import HoldsValue
+from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
+from pyconsul_agent.structs.slices import HoldsRows, HoldsValue
 
-KINDS = ("kv", "node", "service", "check")
+KINDS = ("kv", "node", "service", "check", "config", "acl")
+UNKNOWN, HIDDEN = "unknown", "hidden"
+"""Actors that are not told."""
 LIMIT_DEFAULT, LIMIT_MAX = 1000, 10_000
 
 
 @struct
 class Change(HoldsValue):
-    """What one commit did to one key, node, service instance or check."""
+    """What one commit did to one key, node, service instance, check, config entry or ACL object."""
 
     index: int = wire("Index", default=0)
     time_ns: int = wire("Time", default=0)
@@ -33,6 +35,19 @@ class Change(HoldsValue):
     check_id: str = wire("CheckID", default="", omit_zero=True)
     status: str = wire("Status", default="", omit_zero=True)
     previous_status: str = wire("PreviousStatus", default="", omit_zero=True)
+    actor: str = wire("Actor", default="", omit_zero=True)
+    """Empty if it is not known."""
+    action: str = wire("Action", default="", omit_zero=True)
+    is_new: bool = wire("IsNew", default=False, omit_zero=True)
+    """Whether a key is known not to have existed before."""
+    previous_session: str = wire("PreviousSession", default="", omit_zero=True)
+    output: str = wire("Output", default="", omit_zero=True)
+    fields: bytes = wire("Fields", default=b"", omit_zero=True)
+    """JSON."""
+    type: str = wire("Type", default="", omit_zero=True)
+    """Of a config entry, whose values are encoded `ConfigEntryResponse`s, or of an ACL object."""
+    name: str = wire("Name", default="", omit_zero=True)
+    id: str = wire("ID", default="", omit_zero=True)
 
 
 @struct
@@ -55,6 +70,15 @@ class ChangesRequest(QueryOptions):
     limit: int = wire("Limit", default=0)
     newest: bool = wire("Newest", default=False)
     values: bool = wire("Values", default=False)
+    history: str = wire("History", default="", omit_zero=True)
+    """That of `after`, if the caller knows it."""
+    node_checks: bool = wire("NodeChecks", default=False, omit_zero=True)
+    type: str = wire("Type", default="", omit_zero=True)
+    name: str = wire("Name", default="", omit_zero=True)
+    op: str = wire("Op", default="", omit_zero=True)
+    actor: str = wire("Actor", default="", omit_zero=True)
+    since_ns: int = wire("Since", default=0, omit_zero=True)
+    until_ns: int = wire("Until", default=0, omit_zero=True)
 
 
 @struct
@@ -72,3 +96,76 @@ class IndexedChanges(QueryMeta):
     """Why the journal cannot vouch for all changes after the asked index; `index` is then the present."""
     disabled: bool = wire("Disabled", default=False)
     """This server keeps no journal."""
+    history: str = wire("History", default="")
+    unattributed: bool = wire("Unattributed", default=False)
+    knows_actors: bool = wire("KnowsActors", default=False)
+    """False from a release that passes over the selectors which came with actors."""
+
+
+@struct
+class RollbackRequest(WriteRequest):
+    """Asks to make the keys under `prefix` what they were at `index`."""
+
+    datacenter: str = wire("Datacenter", default="")
+    prefix: bytes = wire("Prefix", default=b"")
+    index: int = wire("Index", default=0)
+    history: str = wire("History", default="")
+    dry_run: bool = wire("DryRun", default=False)
+    planned_at: int = wire("PlannedAt", default=0)
+    """Refuse if a key under the prefix was written after this index; 0: after the call's own plan."""
+
+
+@struct
+class RollbackStep(HoldsValue):
+    """What is done to one key."""
+
+    key: bytes = wire("Key", default=b"")
+    action: str = wire("Action", default="")
+    flags: int = wire("Flags", default=0)
+    value: bytes | None = wire("Value", default=None)
+
+
+@struct
+class RollbackReply(HoldsRows):
+    """`index` is that of the state that the plan was made from."""
+
+    index: int = wire("Index", default=0)
+    done: bool = wire("Done", default=False)
+    steps: tuple[RollbackStep, ...] | None = wire("Steps", default=None)
+    locked: tuple[bytes, ...] | None = wire("Locked", default=None)
+    missing: tuple[bytes, ...] | None = wire("Missing", default=None)
+    refusal: str = wire("Refusal", default="")
+    gone: str = wire("Gone", default="")
+    history: str = wire("History", default="")
+
+
+@struct
+class ForgetRequest(WriteRequest):
+    """Asks all journals to erase the values of a key."""
+
+    datacenter: str = wire("Datacenter", default="")
+    key: bytes = wire("Key", default=b"")
+
+
+@struct
+class ForgetReply:
+    """`pending` are the names of the servers that have not confirmed it."""
+
+    index: int = wire("Index", default=0)
+    pending: tuple[str, ...] | None = wire("Pending", default=None)
+
+
+@struct
+class JournalHeadRequest(WriteRequest):
+    """Waits a moment until the server has erased the values that the entries up to `erased_through` forget."""
+
+    erased_through: int = wire("ErasedThrough", default=0)
+
+
+@struct
+class JournalHead:
+    """Where one server's journal is, and whether it has erased what was asked for."""
+
+    index: int = wire("Index", default=0)
+    history: str = wire("History", default="")
+    has_erased: bool = wire("HasErased", default=False)

@@ -39,7 +39,16 @@ from pyconsul_agent.structs.federation import (
     FederationStateResponse,
     IndexedFederationStates,
 )
-from pyconsul_agent.structs.history import ChangesRequest, IndexedChanges
+from pyconsul_agent.structs.history import (
+    ChangesRequest,
+    ForgetReply,
+    ForgetRequest,
+    IndexedChanges,
+    JournalHead,
+    JournalHeadRequest,
+    RollbackReply,
+    RollbackRequest,
+)
 from pyconsul_agent.structs.intention_requests import (
     IndexedIntentionMatches,
     IndexedIntentions,
@@ -210,7 +219,10 @@ HEALTH_NODE_CHECKS = Method("Health.NodeChecks", NodeSpecificRequest, IndexedHea
 HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, IndexedHealthChecks)
 HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes)
 HISTORY_CHANGES = Method("History.Changes", ChangesRequest, IndexedChanges, is_ours=True)
-"""Ours."""
+HISTORY_FORGET = Method("History.Forget", ForgetRequest, ForgetReply, write=True, is_ours=True)
+HISTORY_HEAD = Method("History.Head", JournalHeadRequest, JournalHead, where=Where.LOCAL)
+HISTORY_ROLLBACK = Method("History.Rollback", RollbackRequest, RollbackReply, write=True, is_ours=True)
+"""These four are ours."""
 INTENTION_APPLY = Method("Intention.Apply", IntentionRequest, str, where=Where.PRIMARY, write=True)
 INTENTION_CHECK = Method("Intention.Check", IntentionQueryRequest, IntentionQueryCheckResponse)
 INTENTION_GET = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)

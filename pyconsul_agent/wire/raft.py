@@ -13,7 +13,7 @@ This package does not know what any message is good for.
 from __future__ import annotations
 
 from dataclasses import fields
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.bounded import BoundedCache
@@ -327,3 +327,33 @@ def decode_chunk_info(data: bytes) -> ChunkInfo:
     found = {(number, kind): value for number, kind, value in fields_of(data)}
     op_num, sequence_num, num_chunks = (found.get((number, VARINT), 0) for number in (1, 2, 3))
     return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, found.get((4, BYTES), b""))
+
+
+_NOTE = b"pyconsul-note-1"
+NOTES_CACHED = 1024
+
+
+def encode_note(actor: str, forgets: bytes = b"") -> bytes:
+    """The extensions of a whole command, for the journal: who caused it, and a key whose values are to be erased.
+
+    They travel as `next_extensions`, where Consul and our earlier releases hand them to nobody. A command of one
+    entry is for that an operation of one piece.
+    """
+    return _NOTE + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
+
+
+def decode_note(data: bytes) -> tuple[str, bytes]:
+    """Actor and key; both empty for extensions that are somebody else's or malformed."""
+    if not data.startswith(_NOTE):
+        return "", b""
+    try:
+        found = {number: value for number, kind, value in fields_of(data[len(_NOTE) :]) if kind == BYTES}
+    except DecodeError:
+        return "", b""
+    return found.get(1, b"").decode("utf-8", "surrogateescape"), found.get(2, b"")
+
+
+@lru_cache(maxsize=NOTES_CACHED)
+def one_piece(actor: str) -> bytes:
+    """The extensions of an entry that holds a whole command of this actor."""
+    return encode_chunk_info(ChunkInfo(0, 0, 1, encode_note(actor)))

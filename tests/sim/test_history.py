@@ -279,20 +279,24 @@ def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_bytes": 65536, "max_age": "160s"})
 
-        async def write(count):
+        async def write(count, padded=False):
             indexes = []
             for _ in range(count):
+                if padded:
+                    await fill(api, f"pad/{len(indexes)}/", 64)
                 indexes.append(await present(api))
                 await api.ok("PUT /v1/kv/k", b"%d" % indexes[-1] * 2000)
                 await asyncio.sleep(1.5)
             return indexes
 
-        indexes = await write(10)
-        assert sum(len(inode.data) for inode in files_of(api).values()) <= 65536
+        indexes = await write(10, padded=True)
+        assert sum(len(inode.data) for inode in files_of(api).values()) <= 2 * 65536  # rows, and values
         assert "max_bytes" in (await gone(api, indexes[0]))["Reason"]
 
         def flip():
-            inode = [inode for inode in files_of(api).values() if len(inode.data) > 4000][-2]
+            inode = [inode for name, inode in files_of(api).items() if name.endswith(".v2") and len(inode.data) > 4000][
+                -2
+            ]
             inode.data[3000] ^= 1
 
         await again(site, api, meanwhile=flip)

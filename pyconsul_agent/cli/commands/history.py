@@ -1,4 +1,4 @@
-"""`history`, `kv history` and `kv rollback`: the journal of changes."""
+"""`history`, and the commands of keys and config entries that use the journal of changes."""
 
 from __future__ import annotations
 
@@ -6,21 +6,37 @@ import base64
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from datetime import datetime
+from datetime import datetime, time, timedelta
 from typing import Any, cast
 
 from pyconsul_agent.api.caller import BlockingCaller
-from pyconsul_agent.api.changes import Change, ChangeOptions, Version
+from pyconsul_agent.api.changes import (
+    UNKNOWN,
+    Change,
+    ChangedField,
+    ChangeOptions,
+    Changes,
+    ConfigVersion,
+    Rollback,
+    Version,
+)
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.errors import ChangesGone
+from pyconsul_agent.api.errors import ChangesGone, LockConflict
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.diffs import difference, preview, printable
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.wire.go.gotypes import parse_duration
 
 CATALOG = ("node", "service", "check")
+ALL_KINDS = ("kv", *CATALOG, "config", "acl")
 HEAD = ("Index", "Time", "Kind", "Node", "Name", "Change")
+NAMES_SHOWN = 20
+TEXT_CHARACTERS = 100
+UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
+_KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
+_WORDS = {"create": "created", "update": "changed", "delete": "deleted"}
 
 Run = Callable[[Context, Sequence[str]], int]
 
@@ -38,7 +54,7 @@ def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *name
         api = context.api()
         try:
             return work(context, arguments, BlockingClient(BlockingCaller(api)))
-        except (ChangesGone, ValueError) as error:
+        except (ChangesGone, LockConflict, ValueError) as error:
             return context.complain(f"Error! {error}")
         except ConsulError as error:
             return context.complain(f"Error! {api.explain(error)}")
@@ -46,11 +62,11 @@ def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *name
     return run
 
 
-def _when(time: datetime | None) -> str:
-    return "-" if time is None else time.astimezone().isoformat(timespec="seconds")
+def _when(moment: datetime | None) -> str:
+    return "-" if moment is None else moment.astimezone().isoformat(timespec="seconds")
 
 
-def _json(row: Change | Version) -> str:
+def _json(row: Change | Version | ConfigVersion) -> str:
     def plain(value: Any) -> str:
         return base64.b64encode(value).decode() if isinstance(value, bytes) else str(value.isoformat())
 
@@ -62,48 +78,114 @@ def _json(row: Change | Version) -> str:
 
 def show_changes(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """The newest changes, and with -follow those that come."""
-    selectors = {name: context.text(name) for name in ("service", "node", "prefix")}
-    kinds = context.several("kind") or (() if selectors["prefix"] else CATALOG)
-    options = cast("ChangeOptions", {**selectors, "kind": kinds, "stale": context.on("stale")})
+    options = _selectors(context)
     found, as_json = consul.changes(limit=context.number("limit"), newest=True, **options), _is_json(context)
-    rows = [HEAD, *map(_fields, found)]
+    with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in found)
+    with_actors |= context.on("actors")
+    rows = [(*HEAD[:5], *("Actor",) * with_actors, HEAD[5]), *(_fields(change, with_actors) for change in found)]
     if as_json:
         context.out.writelines(f"{_json(change)}\n" for change in found)
     elif found:
         context.say(columnize(rows))
     elif not context.on("follow"):
         context.err.write(f"No changes since {_when(found.since_time)}, or none that the token may read\n")
+    context.err.writelines(_gaps(found, options))
     if context.on("follow"):
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         context.out.flush()
         try:
-            for change in consul.watch_changes(found.index, **options):
-                context.say(_json(change) if as_json else "  ".join(map(str.ljust, _fields(change), widths)).rstrip())
+            for change in consul.watch_changes(found.index, **(options | {"history": found.history})):
+                line = "  ".join(map(str.ljust, _fields(change, with_actors), widths)).rstrip()
+                context.say(_json(change) if as_json else line)
                 context.out.flush()
         except KeyboardInterrupt:
             return 0
     return 0
 
 
+def _selectors(context: Context) -> ChangeOptions:
+    """Raises ValueError."""
+    texts = {name: context.text(name) for name in ("service", "node", "prefix", "type", "name", "op", "actor")}
+    times = {name: _moment(name, context.text(name)) for name in ("since", "until") if context.text(name)}
+    if context.on("follow") and "until" in times:
+        raise ValueError("-follow and -until exclude each other")
+    usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG
+    kinds = context.several("kind") or (() if texts["prefix"] else usual)
+    options = {**texts, **times, "kind": kinds, "node_checks": bool(texts["service"]), "stale": context.on("stale")}
+    return cast("ChangeOptions", options)
+
+
+def _moment(flag: str, text: str) -> datetime:
+    """A date with time, the last time that the clock showed this, or a duration ago. Raises ValueError."""
+    now = datetime.now()
+    try:
+        if text[-1] in "hms":
+            return now.astimezone() - timedelta(microseconds=parse_duration(text) // 1000)
+        if text[2:3] != ":":
+            return datetime.fromisoformat(text).astimezone()
+        today = datetime.combine(now, time.fromisoformat(text))
+        # `-since 03:05 -until 03:15` at 03:10 means today for both.
+        ahead = timedelta(hours=1 if flag == "until" else 0)
+        return (today - timedelta(days=today.astimezone() > now.astimezone() + ahead)).astimezone()
+    except (ValueError, OverflowError):
+        raise ValueError(f"-{flag} is a time as 03:10 or 2026-01-31T03:10, or a duration as 2h, not: {text}") from None
+
+
+def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
+    """Lines that say what a search has not shown."""
+    lines = [UNATTRIBUTED] * found.unattributed
+    if not (options.get("actor") or "since" in options or "until" in options):
+        return lines
+    since = options.get("since")
+    if found.more:
+        lines.append(f"Only the last {len(found)} changes are shown; see -limit\n")
+    elif found and found.since_index and (since is None or since < found.since_time):
+        lines.append(f"The journal reaches back only to {_when(found.since_time)}\n")
+    return lines
+
+
 def _is_json(context: Context) -> bool:
     return context.text("format") == "json"
 
 
-def _fields(change: Change) -> tuple[str, ...]:
+def _fields(change: Change, with_actor: bool) -> tuple[str, ...]:
     name = change.key or change.check_id or change.service_id or "-"
     if change.service_name and change.service_name != name:
         name += f" ({change.service_name})"
-    fields = (str(change.index), _when(change.time), change.kind, change.node or "-", name, _what(change))
-    return tuple(map(printable, fields))
+    if change.type:
+        name = f"{change.type}/{change.id or change.name}" + (f" ({change.name})" if change.id and change.name else "")
+    head = (str(change.index), _when(change.time), change.kind, change.node or "-", name)
+    details = [*map(_field, change.fields), *([_short(change.output)] if change.output.strip() else [])]
+    what = _what(change) + (f": {'; '.join(details)}" if details else "")
+    return tuple(map(printable, (*head, *(change.actor,) * with_actor, what)))
+
+
+def _short(text: str) -> str:
+    line = " ".join(text.split())
+    return line if len(line) <= TEXT_CHARACTERS else f"{line[:TEXT_CHARACTERS]}..."
+
+
+def _field(field: ChangedField) -> str:
+    if not field.has_values:
+        return field.name
+    old, new = (
+        "-" if each is None else _short(each if isinstance(each, str) else json.dumps(each))
+        for each in (field.old, field.new)
+    )
+    return f"{field.name} {old} -> {new}"
 
 
 def _what(change: Change) -> str:
     if change.kind == "kv":
-        return "deleted" if change.op == "delete" else "set"
+        session = change.session if change.action == "lock" else change.previous_session
+        word = "deleted" if change.op == "delete" else _KEY_WORDS.get(change.action, "set")
+        return f"{word}, session {session}" if session else word
+    if change.type:
+        return _WORDS[change.action]
     if change.op == "delete":
         return "deregistered"
     if change.kind != "check":
-        return "registered"
+        return "changed" if change.action == "update" else "registered"
     if change.status == change.previous_status:
         return f"redefined, {change.status}"
     return f"{change.previous_status} -> {change.status}" if change.previous_status else f"registered, {change.status}"
@@ -141,32 +223,120 @@ def _show_differences(context: Context, versions: Sequence[Version]) -> None:
         before = version.value or b""
 
 
+def _index(text: str, command: str) -> int:
+    """Raises ValueError."""
+    if not (text.isascii() and text.isdigit()):
+        raise ValueError(f"INDEX is a number of the first column of `{command}`, not: {text}")
+    return int(text)
+
+
 def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """Write an earlier version again."""
-    key, index = arguments[0].removeprefix("/"), arguments[1]
-    if not (index.isascii() and index.isdigit()):
-        return context.complain(f"Error! INDEX is a number of the first column of `kv history`, not: {index}")
+    key, index = arguments[0].removeprefix("/"), _index(arguments[1], "kv history")
     cas = context.number("modify-index") if "modify-index" in context.given else None
-    if not consul.kv.rollback(key, int(index), cas=cas):
+    if context.on("recurse"):
+        return _show_plan(context, key, consul.kv.rollback_tree(key, index, dry_run=context.on("dry-run"), cas=cas))
+    if context.on("dry-run"):
+        return context.complain("Error! -dry-run takes -recurse; `kv history -diff` shows the versions of one key")
+    if not consul.kv.rollback(key, index, cas=cas):
         return context.complain(f"Error! Did not roll back {key}: it has been written meanwhile")
     context.say(f"Success! Rolled back {key} to its version {index}")
     return 0
 
 
+def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
+    if not plan:
+        names = [f"\n  {printable(key)}" for key in plan.missing[:NAMES_SHOWN]]
+        names += [f"\n  and {len(plan.missing) - NAMES_SHOWN} more"] * (len(plan.missing) > NAMES_SHOWN)
+        return context.complain(f"Error! Nothing was written: {plan.reason}{''.join(names)}")
+    rows = [
+        (step.action, printable(step.key), "" if step.value is None else preview(step.value)) for step in plan.steps
+    ]
+    rows += [("spare", printable(key), "(a session holds it)") for key in plan.locked]
+    if rows:
+        context.say(columnize(rows))
+    counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {len(plan.locked)} spared" if plan.locked else "")
+    if plan.done:
+        context.say(f"Success! Rolled back {counts}")
+    else:
+        context.say(f"Dry run: {counts}. Nothing was written; -modify-index={plan.index} carries out just this plan.")
+    return 0
+
+
+def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
+    """Erase the values of a key from all journals."""
+    key = arguments[0].removeprefix("/")
+    if pending := consul.kv.forget(key):
+        context.err.write(
+            f"Not confirmed by: {', '.join(pending)}. A server that is down erases the values when it is back; "
+            "for one of an earlier release, repeat this after its upgrade\n"
+        )
+        return 2
+    context.say(f"Success! No journal has earlier values of {key}. The raft log and snapshots may: see the manual")
+    return 0
+
+
+# --- config entries ------------------------------------------------------------------------------------------------
+
+
+def _entry_name(context: Context) -> tuple[str, str]:
+    """Raises ValueError."""
+    if not (context.text("kind") and context.text("name")):
+        raise ValueError("Must specify -kind and -name")
+    return context.text("kind"), context.text("name")
+
+
+def show_entry_versions(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
+    """The versions of a config entry, each as its difference from the one before."""
+    kind, name = _entry_name(context)
+    versions = consul.config.history(kind, name, limit=context.number("limit"), stale=context.on("stale"))
+    if not versions:
+        return context.complain(f"Error! The journal has no version of {kind}/{name}")
+    before = b""
+    for version in versions:
+        if _is_json(context):
+            context.say(_json(version))
+            continue
+        note = "  (deleted)" if version.deleted else "  (not kept)" if version.entry is None else ""
+        context.say(f"=== {version.index}  {_when(version.time)}  {version.actor}{note}")
+        shown = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
+        text = f"{json.dumps(shown, indent=2)}\n".encode() if shown else b""
+        context.out.writelines(f"{line}\n" for line in (() if note else difference(before, text)))
+        before = text
+    return 0
+
+
+def roll_back_entry(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
+    """Write an earlier version of a config entry again."""
+    (kind, name), index = _entry_name(context), _index(arguments[0], "config history")
+    if not consul.config.rollback(kind, name, index):
+        return context.complain(f"Error! Did not roll back {kind}/{name}: it has been written meanwhile")
+    context.say(f"Success! Rolled back {kind}/{name} to its version {index}")
+    return 0
+
+
+_ENTRY = (Flag("kind", "string", "The kind of the entry."), Flag("name", "string", "Its name."))
 _FORMAT = Flag("format", "string", "Output format: pretty, or json with one object on each line.", "pretty")
 
 HISTORY = Command(
     "consul history [options]",
-    "Shows the latest changes of nodes, services and checks, oldest first.",
+    "Shows the latest changes, oldest first: of nodes, services and checks, or with -actor or a time of all kinds.",
     _asking(show_changes),
     (
+        Flag("actor", "string", "Only changes by the token with this AccessorID, by a duty of the leader, or unknown."),
+        Flag("actors", "bool", "Show the column of actors also where no token is among them."),
         Flag("follow", "bool", "Go on, and show changes as they come."),
         _FORMAT,
-        Flag("kind", "strings", "Only changes of this kind: node, service, check or kv. May be repeated."),
+        Flag("kind", "strings", "Only changes of this kind: node, service, check, kv, config or acl. May be repeated."),
         Flag("limit", "uint", "How many changes, at most 10000.", 50),
+        Flag("name", "string", "Only config entries and ACL objects with this name or ID."),
         Flag("node", "string", "Only this node, its services and its checks."),
+        Flag("op", "string", "Only set, or only delete."),
         Flag("prefix", "string", "Changes of the keys with this prefix instead."),
-        Flag("service", "string", "Only the instances of this service and their checks."),
+        Flag("service", "string", "Only the instances of this service, their checks and those of their nodes."),
+        Flag("since", "string", "Only from this local time on: 03:10, 2026-01-31T03:10, or a duration ago, as 2h."),
+        Flag("type", "string", "Only config entries of this kind, or ACL objects of this type."),
+        Flag("until", "string", "Only before this time."),
     ),
     groups="CS",
 )
@@ -183,8 +353,41 @@ KV_HISTORY = Command(
 )
 KV_ROLLBACK = Command(
     "consul kv rollback [options] KEY INDEX",
-    "Writes value and flags of the version INDEX of a key again, by check-and-set; or deletes the key as that did.",
+    "Writes value and flags of the version INDEX of a key again, by check-and-set; or deletes the key as that did. "
+    "With -recurse, makes all keys with a prefix what they were at INDEX, in one transaction. Held locks are spared.",
     _asking(roll_back, "KEY", "INDEX"),
-    (Flag("modify-index", "uint", "Only if the key's index is still this one; 0: if there is no such key.", 0),),
+    (
+        Flag("dry-run", "bool", "With -recurse: show the plan, and write nothing."),
+        Flag(
+            "modify-index",
+            "uint",
+            "Only if the key's index is still this one; 0: if there is no such key. With -recurse, only if no key was "
+            "written after this index.",
+            0,
+        ),
+        Flag("recurse", "bool", "KEY is a prefix."),
+    ),
+    groups="CS",
+)
+KV_FORGET = Command(
+    "consul kv forget [options] KEY",
+    "Erases the earlier values of a key from the journals of all servers. Overwrite or delete the key first. "
+    "Exits with 2 if a server has not confirmed it.",
+    _asking(forget, "KEY"),
+    (),
+    groups="CS",
+)
+CONFIG_HISTORY = Command(
+    "consul config history [options]",
+    "Shows the versions of a config entry, oldest first, and who wrote them.",
+    _asking(show_entry_versions),
+    (_FORMAT, _ENTRY[0], Flag("limit", "uint", "How many versions.", 100), _ENTRY[1]),
+    groups="CS",
+)
+CONFIG_ROLLBACK = Command(
+    "consul config rollback [options] INDEX",
+    "Writes the version INDEX of a config entry again, by check-and-set; or deletes the entry as that did.",
+    _asking(roll_back_entry, "INDEX"),
+    _ENTRY,
     groups="CS",
 )

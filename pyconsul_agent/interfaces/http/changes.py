@@ -5,26 +5,36 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
-from functools import lru_cache
 from http import HTTPStatus
 from itertools import chain, islice
+from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
+from pyconsul_agent.interfaces.http.change_json import Style, change_json, plan_json
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults, limit_of, meta_headers, read_fields, refuse_namespaces
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.pipeline import status_of
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
-from pyconsul_agent.structs.base import Duration, duration, instant
-from pyconsul_agent.structs.history import KINDS, LIMIT_MAX, Change, ChangesRequest, IndexedChanges
-from pyconsul_agent.structs.methods import HISTORY_CHANGES
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, duration
+from pyconsul_agent.structs.history import (
+    KINDS,
+    LIMIT_MAX,
+    Change,
+    ChangesRequest,
+    ForgetRequest,
+    IndexedChanges,
+    RollbackReply,
+    RollbackRequest,
+)
+from pyconsul_agent.structs.methods import HISTORY_CHANGES, HISTORY_FORGET, HISTORY_ROLLBACK
 from pyconsul_agent.structs.slices import LARGE, SLICE, batches, rows_in
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gotypes import format_time, parse_uint, quote
+from pyconsul_agent.wire.go.gotypes import parse_time, parse_uint, quote
 
 EVENT_STREAM = "text/event-stream"
 HEARTBEAT = duration(15.0)
@@ -37,8 +47,12 @@ NO_SUCH_EVENT = "the change that Last-Event-ID names is not among those that thi
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 MARK_BYTES = 8
 
-Form = Callable[[IndexedChanges, bool], bytes]
-"""Renders a reply, with or without values."""
+EARLIER_SERVER = "the server that answers is of an earlier release, whose journal cannot select by that"
+SELECTORS = ("key", "prefix", "service", "node", "type", "name", "op", "actor", "since", "until", "before", "history")
+SECONDS_MAX = 2**33
+
+Form = Callable[[IndexedChanges, Style], bytes]
+"""Renders a reply."""
 
 
 class Changes(ServerHandlers):
@@ -47,19 +61,57 @@ class Changes(ServerHandlers):
     def __init__(self, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
         self._pacer = Pacer()
-        self._last: dict[tuple[Form, bool], tuple[IndexedChanges, bytes]] = {}
+        self._last: dict[tuple[Form, bool, bool], tuple[IndexedChanges, bytes]] = {}
 
     def routes(self) -> list[Route]:
-        access = by_servers("of each row key:read, or node:read and service:read")
-        return [Route("/v1/changes", (("GET", self.get),), access, blocking=True)]
+        access = by_servers("of each row the right to read its subject; acl:read for actors")
+        return [
+            Route("/v1/changes", (("GET", self.get),), access, blocking=True),
+            Route("/v1/changes/forget", (("PUT", self.forget),), by_servers("key:write")),
+            Route("/v1/changes/rollback", (("PUT", self.rollback),), by_servers("key:write on the whole prefix")),
+        ]
+
+    async def rollback(self, request: Request) -> Response:
+        """Make a tree of keys what it was at an index."""
+        _refuse_others(request, "prefix", "index", "history", "dry-run", "cas", "values")
+        query = request.query
+        if "prefix" not in query or "index" not in query:
+            raise bad_request("a rollback takes prefix, which is empty for all keys, and index")
+        planned_at = _number(query.get("cas"), "cas") if "cas" in query else 0
+        if "cas" in query and not planned_at:
+            raise bad_request("cas is the Index of a dry run")
+        asked = RollbackRequest(
+            prefix=_raw(query.get("prefix")), index=_number(query.get("index"), "index"), history=query.get("history"),
+            dry_run=_is_on(request, "dry-run"), planned_at=planned_at, **self._write_fields(request),
+        )  # fmt: skip
+        try:
+            reply = await self._caller.call(HISTORY_ROLLBACK, asked)
+        except UnknownMethod:
+            reply = RollbackReply(gone=NO_JOURNAL)
+        if reply.gone:
+            return self._json(Ordered(Index=reply.index, History=reply.history, Reason=reply.gone), request, status=410)
+        return self._json(plan_json(reply, _is_on(request, "values")), request, status=409 if reply.refusal else 200)
+
+    async def forget(self, request: Request) -> Response:
+        """Erase the values of a key from all journals."""
+        _refuse_others(request, "key")
+        if not (key := _raw(request.query.get("key"))):
+            raise bad_request("key is missing")
+        try:
+            reply = await self._caller.call(HISTORY_FORGET, ForgetRequest(key=key, **self._write_fields(request)))
+        except UnknownMethod:
+            raise HTTPError(501, "nothing was erased: the leader is a Consul, or of an earlier release") from None
+        return self._json(Ordered(Index=reply.index, Pending=reply.pending or ()), request)
 
     async def get(self, request: Request) -> Response:
-        """What changed in keys, nodes, services and checks after an index."""
+        """What changed in keys, the catalog, config entries and ACLs after an index."""
         streams = EVENT_STREAM in request.headers.get("accept", "").lower()
         asked = self._asked(request, streams)
+        style = Style(asked.values, "history" in request.query, self._defaults.presented)
         if streams and (last_id := request.headers.get("last-event-id")):
+            position, _, history = last_id.partition("@")
             try:
-                reply = await self._resumed(asked, *_position(last_id))
+                reply = await self._resumed(replace(asked, history=history), *_position(position))
             except ConsulError as error:
                 if status_of(error) == HTTPStatus.FORBIDDEN:
                     raise
@@ -71,24 +123,25 @@ class Changes(ServerHandlers):
         if reply.gone:
             return json_response(_gone(reply), request, status=410, headers=headers, pretty=pretty)
         if streams:
-            return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(asked, reply))
+            return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(asked, reply, style))
         form = _pretty_page if pretty or "pretty" in request.query else _page
         if _is_large(reply, SLICE if form is _page else LARGE):
-            return Response(200, b"", JSON, headers, self._document(asked, reply), finite=True)
-        return Response(200, await self._rendered(form, reply, asked.values), JSON, headers)
+            return Response(200, b"", JSON, headers, self._document(asked, reply, style), finite=True)
+        return Response(200, await self._rendered(form, reply, style), JSON, headers)
 
-    async def _rendered(self, form: Form, reply: IndexedChanges, values: bool) -> bytes:
+    async def _rendered(self, form: Form, reply: IndexedChanges, style: Style) -> bytes:
         """Readers that wait for the same are given one reply, one after the other: it is rendered once."""
         if rows_in(reply.changes) > FEW_ROWS:
             await self._pacer.turn()
-        last = self._last.get((form, values))
+        last = self._last.get(how := (form, style.values, style.histories))
         if last is None or last[0] is not reply:
-            last = self._last[form, values] = reply, form(reply, values)
+            last = self._last[how] = reply, form(reply, style)
         return last[1]
 
     def _asked(self, request: Request, streams: bool) -> ChangesRequest:
         refuse_namespaces(request)
         query, fields = request.query, read_fields(request, self._defaults)
+        _refuse_repeated(request, SELECTORS)
         if fields["filter"]:
             raise bad_request("changes are selected by kind, key, prefix, service and node, not by filter")
         after, follows = fields["min_query_index"], bool(query.get("index"))
@@ -96,15 +149,15 @@ class Changes(ServerHandlers):
         kinds = tuple(query.all("kind"))
         if unknown := [kind for kind in kinds if kind not in KINDS]:
             raise bad_request(f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}")
-        key, prefix = (query.get(name).encode("utf-8", "surrogateescape") for name in ("key", "prefix"))
+        key, prefix = _raw(query.get("key")), _raw(query.get("prefix"))
         if "key" in query and not key:
             raise bad_request("key is empty")
         if (key or prefix) and (query.get("service") or query.get("node")):
             raise bad_request("key and prefix select keys, service and node the catalog: no change is both")
         if kinds and (key or prefix) and "kv" not in kinds:
             raise bad_request("key and prefix select changes of the kind kv, which is not asked for")
-        if set(kinds) == {"kv"} and (query.get("service") or query.get("node")):
-            raise bad_request("service and node select the catalog: no change of the kind kv has them")
+        if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
+            raise bad_request("service and node select the catalog: no change of these kinds has them")
         before = _number(query.get("before"), "before") if "before" in query else 0
         if "before" in query and (streams or not before):
             raise bad_request("before is an index above 0, and a stream has none")
@@ -112,7 +165,7 @@ class Changes(ServerHandlers):
             follows=follows, after=after, kinds=kinds or None,
             key=key, prefix=prefix, service=query.get("service"), node=query.get("node"),
             limit=limit_of(request, LIMIT_MAX), newest=_is_on(request, "newest"), values=_is_on(request, "values"),
-            before=before, **fields,
+            before=before, **_narrowing(request, kinds), **fields,
         )  # fmt: skip
 
     async def _call(self, asked: ChangesRequest) -> IndexedChanges:
@@ -121,13 +174,16 @@ class Changes(ServerHandlers):
             reply = await read(self._caller, HISTORY_CHANGES, asked, error_headers=False)
         except UnknownMethod:
             reply = IndexedChanges(gone=NO_JOURNAL, disabled=True)
-        if reply.gone and asked.allow_stale:
+        is_too_old = not (reply.gone or reply.knows_actors) and _needs_actors(asked)
+        if (reply.gone or is_too_old) and asked.allow_stale:
             return await self._call(replace(asked, allow_stale=False, max_stale_duration=Duration(0)))
+        if is_too_old:
+            raise RPCError(EARLIER_SERVER)
         return reply
 
     async def _rest(self, asked: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
         """The next part of a commit that deleted more keys than fit into a reply."""
-        return await self._call(replace(_behind(asked, cut.index), rest=cut.rest, limit=REST_ROWS))
+        return await self._call(replace(_behind(asked, cut.index), history=cut.history, rest=cut.rest, limit=REST_ROWS))
 
     async def _resumed(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
         """The changes behind an event: behind commit `index`, or behind its change with this mark."""
@@ -147,14 +203,14 @@ class Changes(ServerHandlers):
             reply = await self._rest(asked, reply)
         return reply
 
-    async def _document(self, asked: ChangesRequest, reply: IndexedChanges) -> AsyncIterator[bytes]:
+    async def _document(self, asked: ChangesRequest, reply: IndexedChanges, style: Style) -> AsyncIterator[bytes]:
         """A large answer. Its parts are fetched as the client takes them; without its end it is no JSON."""
         yield _line(_head(reply))[:-1] + b',"Changes":['
         comma = b""
         while True:
             for batch in batches(reply.changes or ()):
                 await self._pacer.turn()
-                yield comma + gojson.encode([_shown(change, asked.values) for change in batch]).rstrip()[1:-1]
+                yield comma + gojson.encode([change_json(change, style) for change in batch]).rstrip()[1:-1]
                 comma = b","
             if not reply.rest:
                 break
@@ -163,27 +219,80 @@ class Changes(ServerHandlers):
                 raise RPCError(reply.gone)
         yield b"]}"
 
-    async def _stream(self, asked: ChangesRequest, reply: IndexedChanges) -> AsyncIterator[bytes]:
+    async def _stream(self, asked: ChangesRequest, reply: IndexedChanges, style: Style) -> AsyncIterator[bytes]:
         """One event for each change, with an ID that resumes behind it."""
         wait = min(asked.max_query_time, HEARTBEAT) if asked.max_query_time > 0 else HEARTBEAT
         asked = replace(asked, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
             if _is_large(reply, SLICE):
                 await self._pacer.turn()
-                for piece in _event_pieces(reply, asked.values):
+                for piece in _event_pieces(reply, style):
                     yield piece
                     await self._pacer.turn()
             else:
-                yield await self._rendered(_events, reply, asked.values)
+                yield await self._rendered(_events, reply, style)
             try:
                 if reply.rest:
                     reply = await self._rest(asked, reply)
                 else:
-                    reply = await self._call(replace(asked, after=reply.index, min_query_index=reply.index))
+                    position = replace(asked, after=reply.index, history=reply.history, min_query_index=reply.index)
+                    reply = await self._call(position)
             except ConsulError as error:
                 yield _failure(error)
                 return
         yield b"event: gone\ndata: %s\n\n" % _line(_gone(reply))
+
+
+def _raw(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
+def _refuse_repeated(request: Request, names: tuple[str, ...]) -> None:
+    for name in names:
+        if name in request.query and len(request.query.all(name)) > 1:
+            raise bad_request(f"{name} is given more than once")
+
+
+def _refuse_others(request: Request, *names: str) -> None:
+    """A write whose `dry-run` or `cas` is misspelled must not be carried out."""
+    refuse_namespaces(request)
+    _refuse_repeated(request, names)
+    for name, _ in request.query.pairs:
+        if name not in (*names, "dc", "token", "pretty", "ns", "partition"):
+            raise bad_request(f"unknown parameter {quote(name)}: the parameters are {', '.join(names)}")
+
+
+def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
+    """The selectors that came with actors, as fields of a request. Raises HTTPError."""
+    query = request.query
+    texts = {name: query.get(name) for name in ("history", "type", "name", "op", "actor")}
+    if texts["op"] not in ("", "set", "delete"):
+        raise bad_request("op is set or delete")
+    if "actor" in query and not texts["actor"]:
+        raise bad_request("actor is empty")
+    if texts["type"] or texts["name"]:
+        if not {"config", "acl"} & {*kinds}:
+            raise bad_request("type and name select changes of the kinds config and acl, which are not asked for")
+        if any(query.get(name) for name in ("key", "prefix", "service", "node")):
+            raise bad_request("type and name select config entries and ACLs: these have no key, service or node")
+    since_ns, until_ns = (_time_ns(query.get(name), name) if name in query else 0 for name in ("since", "until"))
+    if 0 < until_ns < since_ns:
+        raise bad_request("until is before since")
+    return {**texts, "since_ns": since_ns, "until_ns": until_ns, "node_checks": _is_on(request, "node-checks")}
+
+
+def _needs_actors(asked: ChangesRequest) -> bool:
+    """Whether the answer of a server that knows none of those selectors would be wrong, not only shorter."""
+    narrows = asked.op or asked.actor or asked.since_ns or asked.until_ns
+    return bool(narrows or {"config", "acl"} & {*(asked.kinds or ())})
+
+
+def _time_ns(text: str, name: str) -> int:
+    try:
+        time = parse_time(text.replace(" ", "+"))  # the plus of a zone that was not escaped
+    except ValueError:
+        raise bad_request(f"{name} is a time like 2026-01-31T03:10:00Z, not {quote(text)}") from None
+    return max(min(time.unix_seconds, SECONDS_MAX) * NANOSECONDS_PER_SECOND + time.nanoseconds, 1)
 
 
 def _number(text: str, name: str) -> int:
@@ -206,7 +315,9 @@ def _behind(asked: ChangesRequest, index: int) -> ChangesRequest:
 
 
 def _gone(reply: IndexedChanges) -> Ordered:
-    return Ordered(Index=0 if reply.disabled else reply.index, Reason=reply.gone)
+    if reply.disabled:
+        return Ordered(Index=0, Reason=reply.gone)
+    return Ordered(Index=reply.index, History=reply.history, Reason=reply.gone)
 
 
 def _line(shown: Ordered) -> bytes:
@@ -218,42 +329,49 @@ def _is_large(reply: IndexedChanges, rows: int) -> bool:
 
 
 def _head(reply: IndexedChanges) -> Ordered:
-    return Ordered(Index=reply.index, Since=Ordered(Index=reply.since_index, Time=reply.since_time), More=reply.more)
+    since = Ordered(Index=reply.since_index, Time=reply.since_time)
+    return Ordered(
+        Index=reply.index, History=reply.history, Since=since, More=reply.more, Unattributed=reply.unattributed
+    )
 
 
-def _page(reply: IndexedChanges, values: bool, *, pretty: bool = False) -> bytes:
-    shown = Ordered(_head(reply), Changes=[_shown(change, values) for change in reply.changes or ()])
+def _page(reply: IndexedChanges, style: Style, *, pretty: bool = False) -> bytes:
+    shown = Ordered(_head(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
     return gojson.encode(shown, pretty=pretty)
 
 
-def _pretty_page(reply: IndexedChanges, values: bool) -> bytes:
-    return _page(reply, values, pretty=True)
+def _pretty_page(reply: IndexedChanges, style: Style) -> bytes:
+    return _page(reply, style, pretty=True)
 
 
-def _events(reply: IndexedChanges, values: bool) -> bytes:
-    return b"".join(_event_pieces(reply, values))
+def _events(reply: IndexedChanges, style: Style) -> bytes:
+    return b"".join(_event_pieces(reply, style))
 
 
-def _event_pieces(reply: IndexedChanges, values: bool) -> Iterator[bytes]:
+def _event_pieces(reply: IndexedChanges, style: Style) -> Iterator[bytes]:
     """The events of a reply, and its index unless the last of them has that as its ID."""
     changes = reply.changes or ()
+    history = b"@" + reply.history.encode() if style.histories and reply.history else b""
+    if reply.unattributed:
+        yield b"event: unattributed\ndata: %s\n\n" % _line(Ordered(Index=reply.index))
     following = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
     for batch in batches(changes):
-        yield b"".join(_event(each, values, ends=next(following) != each.index) for each in batch)
+        yield b"".join(_event(each, style, history, ends=next(following) != each.index) for each in batch)
     if not reply.rest and (not changes or changes[-1].index != reply.index):
-        yield b"id: %d\n\n" % reply.index
+        yield b"id: %d%s\n\n" % (reply.index, history)
 
 
-def _event(change: Change, values: bool, *, ends: bool) -> bytes:
+def _event(change: Change, style: Style, history: bytes, *, ends: bool) -> bytes:
     """`ends`: the change is the last of its commit."""
     inside = b"" if ends else b"-" + _mark(change)
-    return b"id: %d%s\ndata: %s\n\n" % (change.index, inside, _line(_shown(change, values)))
+    return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _line(change_json(change, style)))
 
 
 def _mark(change: Change) -> bytes:
     """What tells a change from the others of its commit, on every server. A count would vary with rights."""
-    names = change.key or ascii((change.kind, change.deleted, change.node, change.service_id, change.check_id)).encode()
-    return hashlib.blake2s(names, digest_size=MARK_BYTES).hexdigest().encode()
+    names = (change.type, change.name, change.id) if change.type else (change.node, change.service_id, change.check_id)
+    text = change.key or ascii((change.kind, change.deleted, *names)).encode()
+    return hashlib.blake2s(text, digest_size=MARK_BYTES).hexdigest().encode()
 
 
 def _position(event_id: str) -> tuple[int, bytes]:
@@ -267,29 +385,3 @@ def _position(event_id: str) -> tuple[int, bytes]:
 
 def _failure(error: ConsulError) -> bytes:
     return b"event: failure\ndata: %s\n\n" % _line(Ordered(Reason=str(error)))
-
-
-@lru_cache(maxsize=1)  # the rows of a commit have one
-def _time(time_ns: int) -> str:
-    return format_time(instant(time_ns))
-
-
-def _shown(change: Change, values: bool) -> Ordered:
-    operation = "delete" if change.deleted else "set"
-    shown = Ordered(Index=change.index, Time=_time(change.time_ns), Kind=change.kind, Op=operation)
-    if change.kind == "kv":
-        key = change.key.decode("utf-8", "surrogateescape")
-        shown.update(Key=key, Flags=change.flags, Session=change.session, HasValue=change.has_value)
-        if values and change.has_value:
-            shown["Value"] = change.value or b""
-        if change.previous_index:
-            shown["Previous"] = previous = Ordered(Index=change.previous_index, Flags=change.previous_flags)
-            if values:
-                previous["Value"] = change.previous_value or b""
-        return shown
-    shown["Node"] = change.node
-    if change.kind != "node":
-        shown.update(ServiceID=change.service_id, ServiceName=change.service_name)
-    if change.kind == "check":
-        shown.update(CheckID=change.check_id, Status=change.status, PreviousStatus=change.previous_status)
-    return shown

@@ -72,6 +72,7 @@ class Applier:
         self._loop = asyncio.get_running_loop()  # asking for it is a system call in Python 3.11
         self._on_room = on_room
         self.on_jump: Callable[[int], None] = lambda index: None
+        self.on_empty: Callable[[LogEntry], None] = lambda entry: None
         self._full = False
         self.index = 0
         """The last applied index; 0 until a stored snapshot has been restored."""
@@ -158,6 +159,8 @@ class Applier:
                 result = self._machine.apply(entry)
                 if self._proposals:
                     self._results[entry.index] = result
+            elif entry.type in (EntryType.NOOP, EntryType.BARRIER):
+                self.on_empty(entry)
             self.index, self.term = entry.index, entry.term
             self.backlog -= 1
             count += 1

@@ -43,6 +43,7 @@ from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.raft import (
     Configuration,
     EntryType,
+    LogEntry,
     RaftRequest,
     RaftResponse,
     Server,
@@ -246,6 +247,11 @@ class RaftNode:
         return 0 < self._raft.caught_up_at <= self._applier.index
 
     @property
+    def caught_up_at(self) -> int:
+        """The cluster's commit index when this server first learned it after its start; 0 until then."""
+        return self._raft.caught_up_at
+
+    @property
     def lease_valid(self) -> bool:
         """Whether a default read may be answered now (promise P3); ask in the turn that reads the state."""
         return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())
@@ -316,6 +322,10 @@ class RaftNode:
         """Call `callback(index, at_start)` when a snapshot has replaced the state. In the turn of `start`'s return."""
         self._applier.on_jump = lambda index: callback(index, not self._disk.restored.is_set())
 
+    def on_empty(self, callback: Callable[[LogEntry], None]) -> None:
+        """Call `callback(entry)` for each no-op and barrier that is applied. As `on_jump`."""
+        self._applier.on_empty = callback
+
     def on_leader_change(self, callback: Callable[[str, str], None]) -> None:
         """Call `callback(address, id)` whenever another leader, or none, is known."""
         self._watch.leader.append(callback)
@@ -325,7 +335,7 @@ class RaftNode:
     async def apply(self, kind: int, body: bytes) -> Any:
         """Commit a command; what the state machine returned (an error it returned is a value). Raises RaftError."""
         data = bytes((kind,)) + body
-        pieces = pieces_of(kind, data, self._random.getrandbits(64)) if in_pieces(kind, data) else [(data, None)]
+        pieces = pieces_of(kind, data, self._random.getrandbits(64) if in_pieces(kind, data) else 0)
         clock, count, size = self._clock, len(pieces), len(data)
         began = clock.monotonic()
         self._meter.applied.add(count)
@@ -350,7 +360,7 @@ class RaftNode:
         self._meter.commit_time.add((clock.monotonic() - began) * 1000)
         return result
 
-    def propose(self, data: bytes, ended: Callable[[object, float], None]) -> bool:
+    def propose(self, data: bytes, ended: Callable[[object, float], None], extensions: bytes | None = None) -> bool:
         """As `apply`, for a command of one entry that begins with its kind. False: no room, nothing was done.
 
         `ended` is told later what `apply` would return or raise, and the seconds it took. It must not raise.
@@ -359,7 +369,7 @@ class RaftNode:
         if not self.running or not self._admission.take(1, size):
             return False
         self._meter.applied.add(1)
-        ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), None, appended_at(clock))
+        ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), extensions, appended_at(clock))
         self._applier.on_end(ticket, partial(self._proposal_ended, ended, size, clock.monotonic()))
         self._kicked.set()
         return True

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import EnqueueTimeout
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info
+from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_note, one_piece
 
 CHUNK_BYTES = 512 * 1024
 """A KVS command longer than this travels in pieces."""
@@ -17,6 +20,27 @@ ENQUEUE_TIMEOUT_S = 30.0
 PROPOSALS_MAX = 4096
 PROPOSAL_BYTES_MAX = 48 * 1024 * 1024
 """Proposals under way, below the core's own bounds; more wait for ENQUEUE_TIMEOUT_S."""
+
+_NOTED = frozenset(
+    kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
+) | {CommandType.INTENTION, CommandType.CONFIG_ENTRY}
+"""The commands that can make rows in the journal."""
+_CAUSE: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default=("", b""))
+
+
+@contextmanager
+def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
+    """Commands that are proposed inside, and by tasks that start there, carry this note (`wire.raft.encode_note`)."""
+    before = _CAUSE.set((actor, forgets))
+    try:
+        yield
+    finally:
+        _CAUSE.reset(before)
+
+
+def current_actor() -> str:
+    """That of the innermost `acting_as`; empty outside."""
+    return _CAUSE.get()[0]
 
 
 class Admission:
@@ -66,10 +90,12 @@ def in_pieces(kind: int, data: bytes) -> bool:
 
 def pieces_of(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
     """(data, extensions) of the entries that carry a command; `data` begins with its kind."""
-    if not in_pieces(kind, data):
-        return [(data, None)]
+    actor, forgets = _CAUSE.get() if kind in _NOTED else ("", b"")
+    if not forgets and not in_pieces(kind, data):
+        return [(data, one_piece(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)
+    notes = [b""] * (count - 1) + [encode_note(actor, forgets) if actor or forgets else b""]
     return [
-        (data[number * CHUNK_BYTES : (number + 1) * CHUNK_BYTES], encode_chunk_info(ChunkInfo(op_num, number, count)))
-        for number in range(count)
+        (data[at * CHUNK_BYTES : (at + 1) * CHUNK_BYTES], encode_chunk_info(ChunkInfo(op_num, at, count, note)))
+        for at, note in enumerate(notes)
     ]

@@ -18,6 +18,7 @@ from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
+from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.seams import Endpoint, Run
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.structs.base import fill
@@ -31,6 +32,8 @@ _FILTERED_WITHOUT_VIEW = frozenset(
     {"ACL.TokenBatchRead", "ACL.TokenList", "KVS.ListKeys", "KVS.Page", "PreparedQuery.Get"}
 )
 """Blocking reads that show more or less by the caller's rights, besides those that declare a view."""
+_TOKENLESS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:bootstrap", "ACL.Login": "acl:login"}
+"""The journal's actors for methods that write without a token."""
 
 
 class Guard:
@@ -70,7 +73,7 @@ class Guard:
         if endpoint.judges != (access.looks_at_token and (access.views or bool(access.judges_itself))):
             raise LookupError(f"{method.name}: who judges is not who is declared to")
         if not access.looks_at_token:
-            return run
+            return _as_actor(run, _TOKENLESS[method.name]) if method.name in _TOKENLESS else run
         tokens, judges, hide = self._tokens, endpoint.judges, access.filter
         basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else no_basis
 
@@ -85,7 +88,11 @@ class Guard:
                 changed_at = basis(request.token).changed_at
                 if changed_at and 0 < request.min_query_index < changed_at:
                     request = replace(request, min_query_index=0)
-                reply = await (run(request, who=who) if judges else run(request))
+                if method.is_read:
+                    reply = await (run(request, who=who) if judges else run(request))
+                else:
+                    with acting_as(who.actor):
+                        reply = await (run(request, who=who) if judges else run(request))
                 if method.is_read and request.min_query_index:
                     who = tokens.at_once(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
@@ -130,6 +137,14 @@ class Guard:
     def _refusal(self, what: str, error: RPCError, who: ResolvedToken | None) -> RPCError:
         self._refused(what, "" if who is None else who.accessor_id)
         return explained(error, who) if self._names_permissions else error
+
+
+def _as_actor(run: Run, actor: str) -> Run:
+    async def attributed(request: Any) -> Any:
+        with acting_as(actor):
+            return await run(request)
+
+    return attributed
 
 
 def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:

@@ -12,18 +12,22 @@ import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.server.history.rows import Row, size_of, without_values
+from pyconsul_agent.server.history.rows import Keeps, Row, is_of_first_format, size_of, upgraded, without_values
 
 BLOCK_BYTES = 256 * 1024
 """By `size_of`. A block is packed and unpacked in one piece, which holds the interpreter's lock."""
+BLOCK_ROWS = 32
+"""Few, since a reader unpacks a whole block for one row."""
+SEALED_BYTES_MAX = 64 * 1024 * 1024
 
 _FRAME = struct.Struct(">II")
 _HEAD = struct.Struct(">QB?")
+FRAME_BYTES = _FRAME.size
 
 
 class Block(NamedTuple):
@@ -34,17 +38,26 @@ class Block(NamedTuple):
     closes: bool
     packed: bytes
 
+    @property
+    def size(self) -> int:
+        """In its file."""
+        return _FRAME.size + _HEAD.size + len(self.packed)
+
     def rows(self) -> Sequence[Row]:
         """Raises DecodeError."""
-        try:
-            rows: Sequence[Row] = msgpack.unpackb(self.packed, use_list=False, unicode_errors="surrogateescape")
-        except (ValueError, msgpack.UnpackException) as error:
-            raise DecodeError(f"malformed block: {error}") from error
-        return rows
+        rows: Sequence[Row] = _unpacked(self.packed)
+        return [*map(upgraded, rows)] if rows and is_of_first_format(rows[0]) else rows
+
+
+def _unpacked(data: bytes) -> Any:
+    try:
+        return msgpack.unpackb(data, use_list=False, unicode_errors="surrogateescape")
+    except (ValueError, msgpack.UnpackException) as error:
+        raise DecodeError(f"malformed block: {error}") from error
 
 
 def runs(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
-    """`rows` in pieces of the size of a block; at least one."""
+    """`rows` in pieces of at most about `BLOCK_BYTES`; at least one."""
     run: list[Row] = []
     size = 0
     for row in rows:
@@ -56,23 +69,34 @@ def runs(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
     yield run
 
 
-def encode(rows: Sequence[Row], size: int, through: int) -> bytes:
+def of_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Block, Sequence[Row]]]:
     """One write: all rows up to index `through` that the segment does not have yet; `size` is their `size_of`."""
-    *first, last = runs(rows) if size > 2 * BLOCK_BYTES else (rows,)
-    return b"".join([*(_framed(run, run[-1][0], closes=False) for run in first), _framed(last, through, closes=True)])
+    large = runs(rows) if size > 2 * BLOCK_BYTES else (rows,)
+    *first, last = [run[at : at + BLOCK_ROWS] for run in large for at in range(0, len(run), BLOCK_ROWS)] or [rows]
+    return [
+        *((_block(run, run[-1][0], closes=False), run) for run in first),
+        (_block(last, through, closes=True), last),
+    ]
 
 
-def _framed(rows: Sequence[Row], last: int, *, closes: bool) -> bytes:
-    head = _HEAD.pack(last, sum(set(map(itemgetter(2), rows))), closes)
-    body: bytes = head + msgpack.packb(rows, unicode_errors="surrogateescape")
+def _block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
+    packed = msgpack.packb(rows, unicode_errors="surrogateescape")
+    return Block(last, sum(set(map(itemgetter(2), rows))), closes, packed)
+
+
+def encode(blocks: Iterable[Block]) -> bytes:
+    """As they are in a file."""
+    return b"".join(_framed(_HEAD.pack(*block[:3]) + block.packed) for block in blocks)
+
+
+def _framed(body: bytes) -> bytes:
     return _FRAME.pack(len(body), zlib.crc32(body)) + body
 
 
-def decode(data: bytes) -> list[Block]:
-    """The blocks of the complete writes at the beginning of `data`."""
+def readable(data: bytes) -> list[Block]:
+    """The blocks at the beginning of `data`."""
     blocks: list[Block] = []
-    at = complete = 0
-    view = memoryview(data)
+    at, view = 0, memoryview(data)
     while at + _FRAME.size <= len(data):
         length, checksum = _FRAME.unpack_from(data, at)
         body = view[at + _FRAME.size : at + _FRAME.size + length]
@@ -80,13 +104,41 @@ def decode(data: bytes) -> list[Block]:
             break
         last, forms, closes = _HEAD.unpack_from(body)
         blocks.append(Block(last, forms, closes, bytes(body[_HEAD.size :])))
-        complete = len(blocks) if closes else complete
         at += _FRAME.size + length
-    return blocks[:complete]
+    return blocks
 
 
-def scrubbed(data: bytes, prefixes: tuple[bytes, ...]) -> bytes:
-    """A segment with values only under `prefixes`, and without what cannot be read. Raises DecodeError."""
-    return b"".join(
-        _framed(without_values(block.rows(), prefixes), block.last, closes=block.closes) for block in decode(data)
+def decode(data: bytes) -> list[Block]:
+    """The blocks of the complete writes at the beginning of `data`."""
+    blocks = readable(data)
+    while blocks and not blocks[-1].closes:
+        blocks.pop()
+    return blocks
+
+
+def scrubbed(data: bytes, keeps: Keeps | None) -> bytes:
+    """A segment with the values that `without_values` leaves, and without what cannot be read. Raises DecodeError."""
+    return encode(
+        _block(without_values(_unpacked(block.packed), keeps), block.last, closes=block.closes)
+        for block in decode(data)
     )
+
+
+def sealed(value: object) -> bytes:
+    """Any plain value with length and checksum, for the files beside the segments."""
+    return _framed(msgpack.packb(value))
+
+
+def sealed_size(frame: bytes) -> int:
+    """The size of a sealed value by its first `FRAME_BYTES`. Raises DecodeError."""
+    if len(frame) < _FRAME.size or (length := int(_FRAME.unpack_from(frame)[0])) > SEALED_BYTES_MAX:
+        raise DecodeError("a damaged frame")
+    return _FRAME.size + length
+
+
+def unsealed(data: bytes) -> Any:
+    """The value of `sealed`, with tuples for lists. Raises DecodeError."""
+    body = data[_FRAME.size :]
+    if data[: _FRAME.size] != _FRAME.pack(len(body), zlib.crc32(body)):
+        raise DecodeError("a wrong checksum")
+    return _unpacked(body)

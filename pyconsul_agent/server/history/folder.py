@@ -1,181 +1,384 @@
-"""Where the segments of the journal are: files of a folder, or memory for a server without data directory.
+"""The files of the journal: in a folder, or in memory for a server without data directory.
 
-A segment's name says behind which index it begins, and when. It ends where the next one begins, so a start reads only
-the last. The file `prefixes` says under which prefixes the segments may hold values.
+A segment's name says behind which index it begins, when, and its format. It ends where the next one begins, so a start
+reads only the last. Beside it lies its index. The file `prefixes` says under which prefixes the segments may hold
+values; `terms` and `floors` are those of `marks`.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from itertools import pairwise
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from pyconsul_agent import patterns
-from pyconsul_agent.env.base import Files, Worker
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.records import dataclass
 from pyconsul_agent.server.history import blocks
-from pyconsul_agent.server.history.blocks import Block
-from pyconsul_agent.server.history.rows import Row
+from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
+from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
+from pyconsul_agent.server.history.marks import Term
+from pyconsul_agent.server.history.rows import Keeps, Row
 
-PREFIXES_FILE = "prefixes"
-_NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v1")
+T = TypeVar("T")
+
+PREFIXES_FILE, TERMS_FILE, FLOORS_FILE = "prefixes", "terms", "floors"
+INDEX_SUFFIX = ".index"
+FORMAT = 2
+_NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
 
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """The changes behind index `after`, up to `through`."""
+    """The changes behind index `after`, up to `through`. The folder keeps the sizes."""
 
     after: int
     began_ns: int
     through: int
     size: int = 0
     has_rows: bool = False
+    format: int = FORMAT
+    value_bytes: int = 0
+    """The part of `size` that is values; 0 until the segment has been written or indexed."""
+    index_bytes: int = 0
 
     @property
     def name(self) -> str:
-        return f"{self.after:020d}-{self.began_ns}.v1"
+        return f"{self.after:020d}-{self.began_ns}.v{self.format}"
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether it has an index file."""
+        return self.index_bytes > 0
 
 
-class Folder(Protocol):
-    """Calls take effect in their order, and raise OSError."""
+class SegmentLost(OSError):
+    """The file of a segment is no longer what was written to it."""
 
-    async def load(self) -> list[Segment]:
-        """What is there, oldest first."""
-
-    async def scrub(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
-        """Remove the values that `prefixes` do not cover. Comes before the first `append`."""
-
-    async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> int:
-        """Add to a segment, which may be new, as `blocks.encode` does; the number of bytes written."""
-
-    async def read(self, segment: Segment) -> list[Block]:
-        """Its complete writes."""
-
-    async def remove(self, segments: Sequence[Segment]) -> None:
-        """Durably."""
-
-    async def clear(self) -> None:
-        """Remove everything, also what `load` cannot read."""
+    def __init__(self, segment: Segment) -> None:
+        super().__init__(f"{segment.name} was removed or changed")
+        self.segment = segment
 
 
-class MemoryFolder:
-    """A `Folder` that ends with the process."""
+class Found(NamedTuple):
+    """The wanted blocks of a segment, which was complete up to `through`; None if it is damaged."""
+
+    segment: Segment
+    through: int
+    blocks: list[Block] | None
+
+
+class Storage(Protocol):
+    """What the journal needs of `env.base.Files`."""
+
+    def is_dir(self, path: str) -> bool: ...
+    def list_dir(self, path: str) -> list[str]: ...
+    def make_dirs(self, path: str) -> None: ...
+    def read(self, path: str) -> bytes: ...
+    def read_parts(self, path: str, parts: Sequence[tuple[int, int]]) -> list[bytes]: ...
+    def write_atomic(self, path: str, data: bytes, *, sync: bool = True) -> None: ...
+    def append(self, path: str, data: bytes, *, sync: bool = False) -> None: ...
+    def remove(self, path: str) -> None: ...
+    def remove_tree(self, path: str) -> None: ...
+    def sync_dir(self, path: str) -> None: ...
+    def size(self, path: str) -> int: ...
+
+
+class MemoryStorage:
+    """One folder that begins empty and ends with the process."""
 
     def __init__(self) -> None:
-        self._segments: dict[Segment, bytearray] = {}
+        self._files: dict[str, bytearray] = {}
 
-    async def load(self) -> list[Segment]:
-        return []
+    def _file(self, path: str) -> bytearray:
+        if path not in self._files:
+            raise FileNotFoundError(path)
+        return self._files[path]
 
-    async def scrub(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
-        """Nothing is left from other prefixes."""
+    def is_dir(self, path: str) -> bool:
+        return bool(self._files)
 
-    async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> int:
-        data = blocks.encode(rows, size, through)
-        self._segments.setdefault(segment, bytearray()).extend(data)
-        return len(data)
+    def list_dir(self, path: str) -> list[str]:
+        return sorted(name.rpartition("/")[2] for name in self._files)
 
-    async def read(self, segment: Segment) -> list[Block]:
-        return blocks.decode(bytes(self._segments.get(segment, b"")))
+    def make_dirs(self, path: str) -> None:
+        """A folder is there when a file is in it."""
 
-    async def remove(self, segments: Sequence[Segment]) -> None:
-        for segment in segments:
-            self._segments.pop(segment, None)
+    def read(self, path: str) -> bytes:
+        return bytes(self._file(path))
 
-    async def clear(self) -> None:
-        self._segments.clear()
+    def read_parts(self, path: str, parts: Sequence[tuple[int, int]]) -> list[bytes]:
+        return [bytes(self._file(path)[start:end]) for start, end in parts]
+
+    def write_atomic(self, path: str, data: bytes, *, sync: bool = True) -> None:
+        self._files[path] = bytearray(data)
+
+    def append(self, path: str, data: bytes, *, sync: bool = False) -> None:
+        self._files.setdefault(path, bytearray()).extend(data)
+
+    def remove(self, path: str) -> None:
+        self._files.pop(path, None)
+
+    def remove_tree(self, path: str) -> None:
+        self._files.clear()
+
+    def sync_dir(self, path: str) -> None:
+        """Nothing here is durable."""
+
+    def size(self, path: str) -> int:
+        return len(self._file(path))
 
 
-class DiskFolder:
-    """A `Folder` of files that only their owner can read. All work is done on `worker`."""
+async def at_once(work: Callable[[], T]) -> T:
+    """The worker for a `MemoryStorage`."""
+    return work()
 
-    def __init__(self, files: Files, path: str, worker: Worker) -> None:
+
+class Folder:
+    """Files that only their owner can read. All work is done on `worker`, in the order of the calls; raises OSError."""
+
+    def __init__(self, files: Storage, path: str, worker: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
         self._files = files
         self._path = path
         self._worker = worker
+        self._indexes: dict[Segment, SegmentIndex] = {}
+        """Only the worker touches it."""
+
+    async def _do(self, work: Callable[[], T]) -> T:
+        result: T = await self._worker(work)
+        return result
 
     def _file(self, segment: Segment) -> str:
         return f"{self._path}/{segment.name}"
 
-    async def load(self) -> list[Segment]:
-        return await self._worker(self._load)
+    def _read_if_there(self, name: str) -> bytes | None:
+        try:
+            return self._files.read(f"{self._path}/{name}")
+        except FileNotFoundError:
+            return None
 
-    def _load(self) -> list[Segment]:
-        segments: list[Segment] = []
-        for name in self._files.list_dir(self._path) if self._files.is_dir(self._path) else ():
-            if found := _NAME.fullmatch(name):
-                after, size = int(found[1]), self._files.size(f"{self._path}/{name}")
-                if segments:
-                    segments[-1].through = after
-                segments.append(Segment(after, int(found[2]), after, size, has_rows=True))
-            elif name.endswith(".tmp"):  # of a scrub that was cut short; it may hold values
-                self._files.remove(f"{self._path}/{name}")
+    def _remove_if_there(self, path: str) -> None:
+        with contextlib.suppress(FileNotFoundError):  # it was never written, or this is a second attempt
+            self._files.remove(path)
+
+    # --- the start ----------------------------------------------------------------------------------------------------
+
+    async def load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
+        """The segments, oldest first, and what `save` was given."""
+        return await self._do(self._load)
+
+    def _load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
+        segments = self._listed()
+        for segment, following in pairwise(segments):
+            segment.through = following.after
         if segments:
             last = segments[-1]
             self._files.append(self._file(last), b"", sync=True)  # later segments will build on it
             written = blocks.decode(self._files.read(self._file(last)))
             last.through = written[-1].last if written else last.after
+        for segment in segments:
+            with contextlib.suppress(OSError, DecodeError):  # the index is made again
+                self._open_index(segment)
+        noted = _noted(self._read_if_there(PREFIXES_FILE)) or ()
+        if segments and segments[-1].format == 1:  # an earlier release ran last, and kept neither terms nor floors
+            return segments, (), dict.fromkeys(noted, 0)
+        floors = {prefix: floor for prefix, floor in self._saved(FLOORS_FILE) if prefix.startswith(noted)}
+        return segments, self._saved(TERMS_FILE), floors
+
+    def _listed(self) -> list[Segment]:
+        names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
+        segments = []
+        for found in filter(None, map(_NAME.fullmatch, names)):
+            after, size = int(found[1]), self._files.size(f"{self._path}/{found[0]}")
+            segments.append(Segment(after, int(found[2]), after, size, has_rows=True, format=int(found[3])))
+        first = min((each.after for each in segments if each.format > 1), default=None)
+        if first is not None and any(each.format == 1 and each.after >= first for each in segments):
+            segments = [each for each in segments if each.format == 1]  # an earlier release has run since
+        wanted = {each.name + suffix for each in segments for suffix in ("", INDEX_SUFFIX)}
+        for name in names:
+            if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT}")):  # it may hold values
+                self._files.remove(f"{self._path}/{name}")
         return segments
 
-    async def scrub(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
-        path, wanted = f"{self._path}/{PREFIXES_FILE}", b"".join(each.hex().encode() + b"\n" for each in prefixes)
-        before = await self._worker(lambda: self._files.read(path) if self._files.exists(path) else None)
-        if before == wanted:
-            return
-        if not _covered(before, prefixes):
-            for segment in segments:
-                segment.size = await self._worker(lambda segment=segment: self._scrub(segment, prefixes))  # type: ignore[misc]
+    def _saved(self, name: str) -> Sequence[Any]:
+        """Nothing if the file is missing or damaged: then positions are refused, and values kept from now on."""
+        try:
+            saved: Sequence[Any] = blocks.unsealed(self._read_if_there(name) or b"")
+        except DecodeError:
+            return ()
+        return saved
 
-        def note() -> None:
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def _note(self, name: str, data: bytes) -> None:
+        if self._read_if_there(name) != data:
             self._files.make_dirs(self._path)
             self._files.sync_dir(self._path.rpartition("/")[0])
-            self._files.write_atomic(path, wanted)
+            self._files.write_atomic(f"{self._path}/{name}", data)
 
-        await self._worker(note)
+    async def save(self, terms: Sequence[Term], floors: Mapping[bytes, int]) -> None:
+        """Durably."""
+        for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
+            await self._do(partial(self._note, name, blocks.sealed(value)))
 
-    def _scrub(self, segment: Segment, prefixes: tuple[bytes, ...]) -> int:
-        try:
-            data = blocks.scrubbed(self._files.read(self._file(segment)), prefixes)
-        except (DecodeError, FileNotFoundError):
-            data = b""  # its first reader reports the damage
-        self._files.write_atomic(self._file(segment), data)
-        return len(data)
+    async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:
+        """Add to a segment, which may be new, as `blocks.of_write` does. Also raises SegmentLost."""
 
-    async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> int:
-        def write() -> int:
-            data = blocks.encode(rows, size, through)
-            if not segment.size:
+        def write() -> None:
+            made = blocks.of_write(rows, size, through)
+            data = blocks.encode(block for block, _ in made)
+            if segment.size:
+                self._require_size(segment, segment.size)
+            else:
                 self._files.make_dirs(self._path)
+                self._indexes[segment] = GrowingIndex()
+            index = self._indexes.pop(segment, None)  # after a failure it is made from the file
             self._files.append(self._file(segment), data, sync=sync)
+            self._require_size(segment, segment.size + len(data))
             if sync:
                 self._files.sync_dir(self._path)
-            return len(data)
+            segment.size += len(data)
+            if isinstance(index, GrowingIndex):
+                for block, its_rows in made:
+                    index.add(block, its_rows)
+                self._indexes[segment], segment.value_bytes = index, index.value_bytes
 
-        return await self._worker(write)
+        await self._do(write)
 
-    async def read(self, segment: Segment) -> list[Block]:
-        return await self._worker(lambda: blocks.decode(self._files.read(self._file(segment))))
+    def _require_size(self, segment: Segment, size: int) -> None:
+        """An append would make a file anew that was removed, with only the later changes in it."""
+        with contextlib.suppress(FileNotFoundError):
+            if self._files.size(self._file(segment)) == size:
+                return
+        raise SegmentLost(segment)
 
     async def remove(self, segments: Sequence[Segment]) -> None:
+        """Durably."""
+
         def remove() -> None:
             for segment in segments:
-                with contextlib.suppress(FileNotFoundError):  # it was never written, or this is a second attempt
-                    self._files.remove(self._file(segment))
+                self._indexes.pop(segment, None)
+                self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
+                self._remove_if_there(self._file(segment))
             if self._files.is_dir(self._path):
                 self._files.sync_dir(self._path)
 
-        await self._worker(remove)
+        await self._do(remove)
 
     async def clear(self) -> None:
-        await self._worker(lambda: self._files.remove_tree(self._path) if self._files.is_dir(self._path) else None)
+        """Remove everything, also what `load` cannot read."""
+        await self._do(lambda: self._files.remove_tree(self._path) if self._files.is_dir(self._path) else None)
+
+    # --- erasing values -----------------------------------------------------------------------------------------------
+
+    async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
+        """Erase the values that `prefixes` do not cover. Comes before the first `append`."""
+        noted = _noted(await self._do(partial(self._read_if_there, PREFIXES_FILE)))
+        if noted is None or not all(each.startswith(prefixes) for each in noted):
+            for segment in segments:
+                await self._do(partial(self._scrub, segment, lambda index, key: key.startswith(prefixes)))
+        await self._do(partial(self._note, PREFIXES_FILE, b"".join(each.hex().encode() + b"\n" for each in prefixes)))
+
+    async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
+        """The values of these keys, up to the index of each."""
+        await self._do(partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten]))
+
+    async def erase_all(self, segment: Segment) -> None:
+        """Every value."""
+        await self._do(partial(self._scrub, segment, None))
+
+    def _scrub(self, segment: Segment, keeps: Keeps | None, only_with: Sequence[bytes] = (b"",)) -> None:
+        before = self._read_if_there(segment.name)
+        if before is None or not any(key in before for key in only_with):
+            segment.value_bytes *= before is not None
+            return
+        try:
+            data = blocks.scrubbed(before, keeps)
+        except DecodeError:
+            data = b""  # its first reader reports the damage
+        if data != before:
+            is_whole = len(before) == segment.size
+            self._indexes.pop(segment, None)
+            segment.index_bytes = 0
+            self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
+            self._files.write_atomic(self._file(segment), data)
+            index = self._indexes[segment] = index_of(data)
+            # An open segment that has lost bytes stays wrong in size, so that nothing is appended behind the gap.
+            is_whole = is_whole and index.lasts[-1:].tolist() >= [segment.through]
+            segment.size, segment.value_bytes = len(data) + (not is_whole), index.value_bytes
+
+    # --- indexes and reading ------------------------------------------------------------------------------------------
+
+    async def index(self, segment: Segment) -> bool:
+        """Write the index file of a segment that has ended; False if the segment is damaged."""
+        return await self._do(partial(self._index, segment))
+
+    def _index(self, segment: Segment) -> bool:
+        try:
+            size = self._files.size(self._file(segment))
+            index = self._indexes.get(segment)
+            if not isinstance(index, GrowingIndex) or size != segment.size:
+                index = index_of(self._files.read(self._file(segment)))
+            if not index.lasts or index.lasts[-1] < segment.through:
+                return False
+            segment.size = size
+            self._files.write_atomic(self._file(segment) + INDEX_SUFFIX, index.encode(size), sync=False)
+            self._open_index(segment)
+        except (FileNotFoundError, DecodeError):
+            return False
+        return True
+
+    def _open_index(self, segment: Segment) -> None:
+        """Raises DecodeError."""
+        index = StoredIndex(partial(self._files.read_parts, self._file(segment) + INDEX_SUFFIX))
+        if index.file_size != segment.size or index.lasts[-1] < segment.through:
+            raise DecodeError("the index is not of this segment")
+        self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
+
+    async def find(self, segments: Sequence[Segment], wanted: Wanted, after: int, through: int) -> list[Found]:
+        """Of the first segments, until they have given the bytes of a large block."""
+        ends = [segment.through for segment in segments]
+
+        def find() -> list[Found]:
+            found: list[Found] = []
+            size = 0
+            for segment, end in zip(segments, ends, strict=True):
+                try:
+                    read = self._find(segment, end, wanted, after, through)
+                except (FileNotFoundError, DecodeError):  # other errors may pass, as a lack of descriptors does
+                    return [*found, Found(segment, end, None)]
+                found.append(Found(segment, end, read))
+                if (size := size + sum(len(block.packed) for block in read)) >= BLOCK_BYTES:
+                    break
+            return found
+
+        return await self._do(find)
+
+    def _find(self, segment: Segment, end: int, wanted: Wanted, after: int, through: int) -> list[Block]:
+        """Raises DecodeError."""
+        parts = None
+        if (index := self._indexes.get(segment)) is not None and index.lasts and index.lasts[-1] >= end:
+            try:
+                parts = index.parts(wanted, after, through)
+            except (FileNotFoundError, DecodeError):
+                del self._indexes[segment]
+                segment.index_bytes = 0
+        if parts is None:
+            whole = blocks.decode(self._files.read(self._file(segment)))
+            if not whole or whole[-1].last < end:
+                raise DecodeError("the segment ends early")
+            return whole
+        read = self._files.read_parts(self._file(segment), parts) if parts else []
+        return [
+            block for (start, stop), data in zip(parts, read, strict=True) for block in exact_blocks(data, stop - start)
+        ]
 
 
-def _covered(noted: bytes | None, prefixes: tuple[bytes, ...]) -> bool:
-    """Whether `prefixes` cover all of a `prefixes` file. One that is missing or damaged may have named any."""
-    if noted is None:
-        return False
+def _noted(data: bytes | None) -> tuple[bytes, ...] | None:
+    """The prefixes of a `prefixes` file; None for one that is missing or damaged, which may have named any."""
     try:
-        return all(bytes.fromhex(line.decode()).startswith(prefixes) for line in noted.splitlines())
+        return None if data is None else tuple(bytes.fromhex(line.decode()) for line in data.splitlines())
     except ValueError:
-        return False
+        return None

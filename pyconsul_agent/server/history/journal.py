@@ -10,18 +10,22 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from operator import attrgetter, itemgetter
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
-from pyconsul_agent.server.history.folder import Folder, Segment
-from pyconsul_agent.server.history.rows import ROW_BYTES, Commit, Row, key_set, size_of
+from pyconsul_agent.server.history.blocks import BLOCK_BYTES
+from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
+from pyconsul_agent.server.history.lookup import Wanted
+from pyconsul_agent.server.history.marks import UNKNOWN, KeptValues, Terms
+from pyconsul_agent.server.history.rows import ROW_BYTES, Commit, Row, key_set, size_of, without_values
 from pyconsul_agent.state.recorder import Cleared, Replaced
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.raft import LogEntry
+from pyconsul_agent.structs.raft import EntryType, LogEntry
 
 MIB = 1024 * 1024
 WRITE_AFTER_S = 1.0
@@ -30,10 +34,15 @@ UNWRITTEN_BYTES_MAX = 64 * MIB
 """Beyond it the disk has failed or is too slow, and the journal begins anew."""
 TAIL_BYTES = 2 * MIB
 """Of rows that are written and stay in memory, for the readers that follow closely."""
+NEAR_ROWS = 1024
+"""So many rows of the tail are looked at one by one; those before them are found by the segments' indexes."""
+SEGMENTS_PER_READ = 64
+FORGOTTEN_MAX = 4096
+"""Keys whose values wait to be erased. Beyond it the disk has failed, and the journal begins anew."""
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
 SEGMENT_BYTES = MIB
 PARTS = 16
-"""A segment spans at most this part of `max_bytes` and of `max_age`."""
+"""A segment spans at most this part of each budget and of `max_age`."""
 FILE_BYTES_MIN = 4096
 IDLE_S = 60.0
 SECONDS_MAX = 2**33
@@ -44,7 +53,7 @@ FULL = "they did not fit into history.max_bytes"
 REPLACED = "the server's state was replaced by a snapshot, in a restore or to catch up"
 NOT_SEEN = "the server's journal was not written up to the snapshot that the server started from"
 OTHER_LOG = "the server's journal was ahead of its raft log"
-DAMAGED = "the server's journal was damaged"
+DAMAGED = "the server's journal was damaged, or a file of it was removed"
 UNWRITTEN = "the server could not write its journal"
 DEFECT = "the server could not record a commit"
 EARLIER = "they were dropped before the server's last start"
@@ -52,16 +61,32 @@ EARLIER = "they were dropped before the server's last start"
 _INDEX = itemgetter(0)
 
 
+def _row_bytes(segment: Segment) -> int:
+    """What a segment takes of `max_bytes`. The first format had no index, and a journal that is full opens whole."""
+    return max(segment.size - segment.value_bytes + (segment.index_bytes if segment.format > 1 else 0), FILE_BYTES_MIN)
+
+
+def _time_of(entry: LogEntry) -> int:
+    """0 if it has none."""
+    at = entry.appended_at
+    return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < SECONDS_MAX else 0
+
+
 class Journal:
     """Has every change behind index `since`, up to `head`. Implements `fsm.machine.Observer`.
 
-    `applied` is the index of the last entry that the state machine has.
+    `applied` is the index of the last entry that the state machine has; `met_at` is where the cluster's log ended
+    when this server met it after its start, None until that is known.
     """
 
     def __init__(
-        self, config: HistoryConfig, folder: Folder, applied: Callable[[], int], wall_ns: Callable[[], int], log: Log
-    ) -> None:
-        self.prefixes = config.kv_prefixes
+        self, config: HistoryConfig, folder: Folder, store: Store, log: Log,
+        *, applied: Callable[[], int], met_at: Callable[[], int | None], wall_ns: Callable[[], int],
+    ) -> None:  # fmt: skip
+        self.values = KeptValues(config.kv_prefixes)
+        self.terms = Terms()
+        self.trouble = ""
+        """Why the journal cannot be written; empty while it can."""
         self.since = 0
         self.why = EARLIER
         """Why the changes up to `since` are gone."""
@@ -72,7 +97,14 @@ class Journal:
         self._log = log
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
-        self._entry = LogEntry()
+        self._store = store
+        self._met_at = met_at
+        self._entry, self._actor = LogEntry(), ""
+        self._replays = True
+        """Whether the entry may be from before this server's start."""
+        self._recorded: tuple[bytes, ...] = ()
+        """The prefixes under which its values are kept."""
+        self._is_aged = self._lacks_term = False
         self._known = 0
         """Entries up to it are in the journal already when raft replays them."""
         self._tail: list[Row] = []
@@ -89,14 +121,16 @@ class Journal:
         self._resets = 0
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
-        self._sync = self._unreadable = self._scrubbed = self._failing = self._running = False
+        self._sync = self._unreadable = self._scrubbed = self._running = False
 
     # --- life ---------------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
         """Take up what is on disk, before raft starts."""
         try:
-            self._segments = await self._folder.load()
+            self._segments, terms, floors = await self._folder.load()
+            self.terms = Terms(terms)
+            self.values.take_up(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, and begins anew", error=str(error))
             self.why, self._unreadable = DAMAGED, True
@@ -111,6 +145,8 @@ class Journal:
         """Raft has loaded a log that ends at `last_index`, and has applied nothing yet."""
         if self._known > last_index:
             self._begin_anew(0, OTHER_LOG)
+            self.terms.unknown_from(0)
+            self.values.take_up({})
         self._running = True
         self._due.set()
         self._tasks.start(self._keep(), "journal")
@@ -123,16 +159,46 @@ class Journal:
 
     # --- what the state machine and raft tell -------------------------------------------------------------------------
 
-    def applying(self, entry: LogEntry) -> None:
+    def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
         """The commits that follow are those of this entry."""
-        self._entry = entry
+        self._entry, self._actor = entry, actor
+        if self._replays:
+            self._judge_replayed(entry.index)
+        if forgets:
+            self._forget(forgets, entry.index)
+
+    def _judge_replayed(self, index: int) -> None:
+        """Raft's log has values that no journal kept, or that all have forgotten."""
+        if (met_at := self._met_at()) is not None:
+            self.values.begin_behind(met_at)
+            self._replays = index <= max([met_at, *self.values.floors.values()])
+        self._is_aged = self._replays and self._time_ns() < self.oldest_ns
+        self._recorded = () if self._is_aged else self.values.recorded_at(index)
+        if self._is_aged and index > self._known and not self._has_rows():
+            self._begin_anew(index, AGED)
+
+    def _forget(self, key: bytes, index: int) -> None:
+        self.values.forgotten[key] = index
+        self._tail = without_values(self._tail, self.values.allows)
+        if len(self.values.forgotten) > FORGOTTEN_MAX:
+            self._begin_anew(max(index, self._known), UNWRITTEN)
+            self.values.forgotten = {key: index}  # stands for all, until the files are removed
+        self._write_now()
+
+    def applied_empty(self, entry: LogEntry) -> None:
+        """A no-op begins a term, or follows a restore. If it has no time, the leader's first barrier stands for it."""
+        is_noop = entry.type == EntryType.NOOP
+        if is_noop or self._lacks_term:
+            self._lacks_term = is_noop and not _time_of(entry)
+            self.terms.began((entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _time_of(entry)))))
+            self._write_now()
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
         """A commit of one key."""
         if new.modify_index > self._known:
             key = new.key
-            kept = key.startswith(self.prefixes)
-            self._tail.append(row := key_set(self._time_ns(), old, new, kept))
+            kept = key.startswith(self._recorded)
+            self._tail.append(row := key_set(self._time_ns(), old, new, kept, self._actor))
             size = size_of(row) if kept else ROW_BYTES + len(key)
             if 0 < self._unwritten_bytes < WRITE_AFTER_BYTES - size:  # mostly: `_grew` would have nothing to decide
                 self._unwritten_bytes += size
@@ -142,9 +208,9 @@ class Journal:
     def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
         """Any other commit."""
         if index > self._known:
-            room = min(COMMIT_VALUE_BYTES_MAX, self._config.max_bytes // 2)
+            room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
-                commit = Commit(index, self._time_ns(), self.prefixes, room)
+                commit = Commit(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
                 rows = commit.derive(replaced, cleared)
             except Exception as error:  # the edge to the state machine, where it would stop every server at every start
                 self._log.error(
@@ -162,23 +228,23 @@ class Journal:
 
     def jumped(self, index: int, at_start: bool) -> None:
         """The state is now that of a snapshot at `index`: the one found at the start, or another."""
+        self._lacks_term = False
+        if not at_start or index > self._known or not self.terms.history_at(index):
+            self.terms.unknown_from(index)
         if not at_start:
             self._begin_anew(index, REPLACED)
         elif index > self._known:
             self._begin_anew(index, NOT_SEEN)
 
     def _time_ns(self) -> int:
-        at = self._entry.appended_at
-        if 0 < at.unix_seconds < SECONDS_MAX:
-            return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds
-        return self._wall_ns()
+        return _time_of(self._entry) or self._wall_ns()
 
     def _grew(self, size: int) -> None:
         before = self._unwritten_bytes
         self._unwritten_bytes += size
         if before > UNWRITTEN_BYTES_MAX:
             self._begin_anew(self._entry.index, UNWRITTEN)
-        elif before + size > WRITE_AFTER_BYTES and not self._failing:
+        elif before + size > WRITE_AFTER_BYTES and not self.trouble:
             self._due.set()
         elif not before:
             self._write_in(WRITE_AFTER_S)
@@ -198,31 +264,48 @@ class Journal:
         return min(self._since_ns, self._tail[0][1]) if self._tail else self._since_ns
 
     @property
+    def oldest_ns(self) -> int:
+        """Changes before this time are older than `max_age`."""
+        return self._wall_ns() - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
+
+    @property
+    def reach_s(self) -> float:
+        """How far back it is complete."""
+        return max(self._wall_ns() - self.since_ns, 0) / NANOSECONDS_PER_SECOND
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """What counts against the budget of rows, and against that of values."""
+        return sum(map(_row_bytes, self._segments)), sum(segment.value_bytes for segment in self._segments)
+
+    @property
     def tail_after(self) -> int:
-        """The changes behind this index are in memory."""
-        return max(self._tail_after, self.since)
+        """The changes behind this index are read from memory."""
+        near = min(self._tail[-NEAR_ROWS][0], self._written) if len(self._tail) > NEAR_ROWS else 0
+        return max(self._tail_after, self.since, near)
+
+    def has_erased(self, index: int) -> bool:
+        """Whether the files are without the values that the entries up to `index` forget."""
+        is_waiting = bool(self._dropped) or any(at <= index for at in self.values.forgotten.values())
+        return not index or (self.applied() >= index and not is_waiting)
 
     def tail(self, after: int, through: int) -> list[Row]:
         """The rows behind `after`, which is at least `tail_after`, up to `through`."""
         rows = self._tail
         return rows[bisect_right(rows, after, key=_INDEX) : bisect_right(rows, through, key=_INDEX)]
 
-    def segment_with(self, index: int) -> Segment:
-        """The segment of an index behind `since` and up to `tail_after`."""
-        return self._segments[bisect_right(self._segments, index - 1, key=attrgetter("through"))]
+    async def read(self, wanted: Wanted, after: int, through: int, *, newest: bool) -> list[Found]:
+        """Wanted blocks of the first, or the last, segments between two indexes within `since` and `tail_after`.
 
-    async def read(self, segment: Segment) -> list[Block] | None:
-        """Its blocks; None if it has been dropped meanwhile, or is dropped now because it is damaged."""
-        through = segment.through
-        try:
-            found = await self._folder.read(segment)
-        except OSError as error:
-            if not isinstance(error, FileNotFoundError) and segment in self._segments:
-                raise  # it may pass, as a lack of descriptors does
-            found = []
-        if not found or found[-1].last < through:
-            self.damaged(segment)
-        return found if segment in self._segments else None
+        The list ends before a segment that has been dropped meanwhile, or is now because it is damaged. Raises OSError.
+        """
+        first, last = (bisect_right(self._segments, at, key=attrgetter("through")) for at in (after, through - 1))
+        segments = self._segments[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
+        found = await self._folder.find(segments, wanted, after, through)
+        for each in found:
+            if each.blocks is None:
+                self.damaged(each.segment)
+        return [*takewhile(lambda each: each.segment in self._segments, found)]
 
     def damaged(self, segment: Segment) -> None:
         """A segment cannot be read: it goes, with all before it."""
@@ -233,8 +316,11 @@ class Journal:
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
+    def _has_rows(self) -> bool:
+        return bool(self._tail) or any(segment.has_rows for segment in self._segments + self._dropped)
+
     def _begin_anew(self, index: int, why: str) -> None:
-        if self._tail or self._known or any(segment.has_rows for segment in self._segments + self._dropped):
+        if why != AGED and (self._known or self._has_rows()):
             say = self._log.info if why == REPLACED else self._log.warn  # a restore is no fault
             say("the journal begins anew", index=index, reason=why)
         self._dropped += self._segments
@@ -262,14 +348,14 @@ class Journal:
         del self._tail[: bisect_right(self._tail, self._tail_after, key=_INDEX)]
 
     def _keep_limits(self) -> None:
-        sizes = [max(segment.size, FILE_BYTES_MIN) for segment in self._segments]
+        sizes = [*map(_row_bytes, self._segments)]
         excess, count = sum(sizes) - self._config.max_bytes, 0
         while excess > 0:
             excess -= sizes[count]
             count += 1
         if count:
             self._drop(count, FULL)
-        oldest_ns = self._wall_ns() - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
+        oldest_ns = self.oldest_ns
         # By both of its ends: one that ended under a clock that was set back is not old for that.
         while len(self._segments) > 1 and max(each.began_ns for each in self._segments[:2]) <= oldest_ns:
             self._drop(1, AGED)
@@ -296,13 +382,16 @@ class Journal:
             except OSError as error:
                 self._write_failed(error)
             self._write_in(
-                WRITE_AFTER_S if self._unwritten_bytes or self._failing else min(IDLE_S, self._config.max_age_s / PARTS)
+                WRITE_AFTER_S if self._unwritten_bytes or self.trouble else min(IDLE_S, self._config.max_age_s / PARTS)
             )
 
     def _write_failed(self, error: OSError) -> None:
-        if not self._failing:
+        if isinstance(error, SegmentLost):
+            self.damaged(error.segment)
+            self.terms.is_saved = self.values.is_saved = self._scrubbed = False  # their files may be gone, too
+        elif not self.trouble:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
-        self._failing, self._sync = True, True
+        self.trouble, self._sync = str(error), True
         segment, self._open = self._open, None  # its end may be torn
         if segment is not None and segment.through == segment.after:
             self._segments.remove(segment)
@@ -314,27 +403,63 @@ class Journal:
             self._unreadable = False
         await self._remove_dropped()
         if not self._scrubbed:
-            await self._folder.scrub(list(self._segments), self.prefixes)
+            await self._save_marks()
+            await self._folder.keep_only(list(self._segments), self.values.prefixes)
             self._scrubbed = True
+        await self._save_marks()
         if self._unwritten_bytes or self._sync or self._is_complete(self._open):
             await self._append()
         if self._open is None and not self._dropped:
             await self._append()  # the beginning of the next segment dates the end of the last
+        await self._index_one()
+        await self._keep_value_limit()
         self._keep_limits()
         await self._remove_dropped()
-        if self._failing:
-            self._failing = False
+        if self.trouble:
+            self.trouble = ""
             self._log.info("the journal is written again")
+
+    async def _save_marks(self) -> None:
+        """Save terms and floors, and erase forgotten values. No later row may be written before: raft replays what
+        made them only as long as the segments end before it.
+        """
+        terms, values = self.terms, self.values
+        while values.forgotten or not (terms.is_saved and values.is_saved):
+            saved = terms.all, values.floors
+            if not (terms.is_saved and values.is_saved):
+                await self._folder.save(*saved)
+                terms.is_saved, values.is_saved = terms.all is saved[0], values.floors is saved[1]
+            if forgotten := dict(values.forgotten):
+                for segment in list(self._segments):
+                    await self._folder.erase(segment, forgotten)
+                await self._remove_dropped()
+                values.forgotten = dict(values.forgotten.items() - forgotten.items())
+
+    async def _index_one(self) -> None:
+        """Give the newest closed segment that lacks it its index file; rows are written between two of them."""
+        waiting = [segment for segment in self._segments if not segment.is_indexed and segment is not self._open]
+        if waiting and not await self._folder.index(waiting[-1]):
+            self.damaged(waiting[-1])
+        if len(waiting) > 1:
+            self._due.set()
+
+    async def _keep_value_limit(self) -> None:
+        for segment in [segment for segment in self._segments if segment.value_bytes]:
+            if self.sizes[1] <= self._config.value_bytes_max:
+                return
+            await self._folder.erase_all(segment)
 
     def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
         if segment is None or not (segment.has_rows or more_bytes):
             return False
         span_s = abs(self._wall_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND  # the clock may have been set back
-        is_full = segment.size >= min(SEGMENT_BYTES, self._config.max_bytes // PARTS)
+        is_full = segment.size >= SEGMENT_BYTES or segment.value_bytes >= self._config.value_bytes_max // PARTS
+        is_full |= segment.size - segment.value_bytes >= self._config.max_bytes // PARTS
         return is_full or span_s >= self._config.max_age_s / PARTS
 
     async def _append(self) -> None:
         """Write the rows that no segment has."""
+        await self._save_marks()
         through, size, resets = self.head, self._unwritten_bytes, self._resets
         rows = self.tail(self._written, through)
         if (segment := self._open) is None:
@@ -345,10 +470,9 @@ class Journal:
             self._segments.append(segment)
         ends = self._is_complete(segment, size)
         sync, self._sync = self._sync or ends, False
-        written = await self._folder.append(segment, rows, size, through, sync=sync)
+        await self._folder.append(segment, rows, size, through, sync=sync)
         if resets != self._resets or segment is not self._open:
             return
-        segment.size += written
         segment.has_rows |= bool(rows)
         segment.through = self._written = through
         self._unwritten_bytes -= size

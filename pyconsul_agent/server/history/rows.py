@@ -3,10 +3,16 @@
 A row is a plain tuple, which is cheap to make and is written to disk as it is. All begin with index, time (nanoseconds
 since 1970) and form:
 
-    KEY_SET               key, flags, session, value or None, previous version or None
+    KEY_SET               key, flags, session, value or None, previous version or None,
+                          previous session (None: the key is new; False: not known)
     KEYS_DELETED          keys, their previous versions as three columns (none if no value is kept)
     NODE, SERVICE, CHECK  deleted, node, service ID, service name, check ID, status, previous status,
-                          node and service name as they are compared
+                          node and service name as they are compared,
+                          action, output, fields, and for a check of a node the services on it
+    CONFIG, ACL           deleted, type, name, ID, action, fields, entry or None, previous (index, entry) or None
+
+and end with the actor, which is empty if it is not known. Rows of the first format lack it, and what stands on the last
+line of their form.
 
 A previous version is (index, flags, value). It is stored with the change that ends it, so that a key which was left
 alone for longer than the journal lasts can still be rolled back. The deleted keys of a commit are its last rows, in
@@ -16,37 +22,48 @@ order: a reader can go on behind any of them.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
 from pyconsul_agent.state.recorder import Cleared, Replaced
-from pyconsul_agent.state.table import fold
+from pyconsul_agent.state.store import Tables, node_prefix
+from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
 
 Row = tuple[Any, ...]
 Version = tuple[int, int, bytes]
 Columns = tuple[Sequence[Any], ...]
 """Indexes, flags, and values or None: a tuple for each of 100,000 keys would hold the loop."""
+Keeps = Callable[[int, bytes], bool]
+"""Whether the values stay of the change of a key at an index."""
 
-KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK = 1, 2, 4, 8, 16
+KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL = 1, 2, 4, 8, 16, 32, 64
 """Forms are bits, so that a set of them is a number."""
 KEYS = KEY_SET | KEYS_DELETED
-FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK}
+CATALOG = NODE | SERVICE | CHECK
+FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL}
 
 KEYS_PER_ROW = 256
 ROW_BYTES = 160
 """What a row is taken to need in memory, beside its texts."""
 KEY_BYTES = VERSION_BYTES = 48
+OUTPUT_CHARACTERS = 1024
 
-_TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK}
+_TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
+_TABLES |= dict.fromkeys(("acl-tokens", "acl-policies", "acl-roles", "acl-binding-rules", "acl-auth-methods"), ACL)
+_FIRST_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
 _ALL_BUT_OUTPUT = attrgetter("status", "node", "name", "notes", "service_id", "service_tags", "definition")
 
 
 class Commit:
     """The rows of one transaction. Values are kept under `prefixes`, until they take `value_bytes_max`."""
 
-    def __init__(self, index: int, time_ns: int, prefixes: tuple[bytes, ...], value_bytes_max: int) -> None:
+    def __init__(
+        self, index: int, time_ns: int, prefixes: tuple[bytes, ...], value_bytes_max: int, actor: str, tables: Tables
+    ) -> None:
+        self._actor = actor
+        self._tables = tables
         self.rows: list[Row] = []
         self.size = 0
         """Their `size_of`, taken while each is in the processor's cache."""
@@ -65,8 +82,11 @@ class Commit:
         deleted: list[DirEntry] = []
         for table, key, old in before.values():
             form, new = _TABLES[table.name], table.rows.get(key)
-            if form != KEY_SET:
+            if form & CATALOG:
                 self._catalog(form, old, new)
+                continue
+            if form != KEY_SET:
+                self._named(form, table, old, new)
                 continue
             while keys and (at := bisect_left(keys, key)) < len(keys) and keys[at] == key:
                 del keys[at]
@@ -85,7 +105,7 @@ class Commit:
 
     def _key_set(self, old: DirEntry | None, new: DirEntry) -> None:
         kept = self._room > 0 and new.key.startswith(self._prefixes)
-        row = key_set(self._head[1], old, new, kept)
+        row = key_set(self._head[1], old, new, kept, self._actor)
         size = self._add(row)
         self._room -= size if kept else 0
 
@@ -95,7 +115,7 @@ class Commit:
         return size
 
     def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry]) -> None:
-        self._add((*self._head, KEYS_DELETED, keys, self._versions(rows) if self._prefixes else ()))
+        self._add((*self._head, KEYS_DELETED, keys, self._versions(rows) if self._prefixes else (), self._actor))
 
     def _versions(self, rows: Sequence[DirEntry]) -> Columns:
         """Those that are kept; all of these rows or none, by the room that is left."""
@@ -117,17 +137,51 @@ class Commit:
         was, now = _names(form, old), _names(form, new)
         if old is not None and (new is None or was[2] != now[2]):
             # Also what passes to another service: who may see only one of the two learns nothing of the other.
-            self._catalog_row(form, True, was, "", old.status if form == CHECK else "")
+            self._catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
             old = None
-        if new is None:
+        if new is None or (form == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
             return
-        if form != CHECK:
-            self._catalog_row(form, False, now, "", "")
-        elif old is None or _ALL_BUT_OUTPUT(old) != _ALL_BUT_OUTPUT(new):
-            self._catalog_row(form, False, now, new.status, "" if old is None else old.status)
+        action, changed = "create", b""
+        if old is not None:
+            from pyconsul_agent.server.history.fields import of_registration
 
-    def _catalog_row(self, form: int, deleted: bool, names: tuple[str, ...], status: str, previous: str) -> None:
-        self._add((*self._head, form, deleted, *names, status, previous, fold(names[0]), fold(names[2])))
+            action = "update"
+            changed = of_registration(old.service, new.service) if form == SERVICE else of_registration(old, new)
+        status = new.status if form == CHECK else ""
+        previous = old.status if form == CHECK and old is not None else ""
+        output = new.output[:OUTPUT_CHARACTERS] if status != previous else ""
+        self._catalog_row(form, now, action, status, previous, output, changed)
+
+    def _catalog_row(
+        self, form: int, names: tuple[str, ...], action: str,
+        status: str = "", previous: str = "", output: str = "", changed: bytes = b"",
+    ) -> None:  # fmt: skip
+        services: tuple[str, ...] = ()
+        if form == CHECK and not names[1]:
+            services = tuple(sorted({row.service.service for row in self._tables.services.scan(node_prefix(names[0]))}))
+        self._add(
+            (
+                *self._head, form, action == "delete", *names, status, previous, fold(names[0]), fold(names[2]),
+                action, output, changed, services, self._actor,
+            )
+        )  # fmt: skip
+
+    def _named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
+        """A config entry or an ACL object."""
+        from pyconsul_agent.server.history import fields
+
+        if old is None and new is None:
+            return
+        action, present = "create" if old is None else "delete" if new is None else "update", new or old
+        entry = previous = None
+        if form == ACL:
+            names, changed = fields.acl_names(table.name, present), fields.of_acl(old, new)
+        else:
+            names, changed = fields.config_names(present), fields.of_config_entry(old, new)
+            if self._room > 0:
+                entry, was = (None if each is None else fields.config_body(each) for each in (new, old))
+                previous = None if was is None else (old.modify_index, was)
+        self._room -= self._add((*self._head, form, new is None, *names, action, changed, entry, previous, self._actor))
 
 
 def _names(form: int, row: Any) -> tuple[str, ...]:
@@ -150,12 +204,38 @@ def _joined(trees: Sequence[tuple[list[bytes], list[DirEntry]]], *, copy: bool) 
     return [row.key for row in rows], rows
 
 
-def key_set(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool) -> Row:
+def key_set(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor: str) -> Row:
     """The row of a key that was written; `kept`: with its values."""
+    holder = None if old is None else old.session
     if not kept:
-        return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, None, None
-    previous = None if old is None else (old.modify_index, old.flags, old.value or b"")
-    return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, new.value or b"", previous
+        return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, None, None, holder, actor
+    was = None if old is None else (old.modify_index, old.flags, old.value or b"")
+    return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, new.value or b"", was, holder, actor
+
+
+def key_action(row: Row) -> str:
+    """What a write did to its key; empty if a row of the first format does not tell."""
+    session, previous = row[5], row[8]
+    if previous is False:
+        return ""
+    if session != (previous or ""):
+        return "lock" if session else "release"
+    return "create" if previous is None else "update"
+
+
+def is_of_first_format(row: Row) -> bool:
+    """Whether a row was written by a release that knew no actors."""
+    return len(row) == _FIRST_LENGTHS.get(row[2])
+
+
+def upgraded(row: Row) -> Row:
+    """A row of the first format in today's."""
+    if row[2] == KEY_SET:
+        return *row, None if row[6] is not None and row[7] is None else False, ""
+    if row[2] == KEYS_DELETED:
+        return *row, ""
+    action = "delete" if row[3] else "" if row[2] != CHECK else "update" if row[9] else "create"
+    return *row, action, "", b"", (), ""
 
 
 def size_of(row: Row) -> int:
@@ -164,7 +244,23 @@ def size_of(row: Row) -> int:
         return ROW_BYTES + len(row[3]) + (0 if row[6] is None else len(row[6]) + (len(row[7][2]) if row[7] else 0))
     if row[2] == KEYS_DELETED:
         return ROW_BYTES + KEY_BYTES * len(row[3]) + sum(map(len, row[3])) + _bytes_of(row[4])
-    return ROW_BYTES + sum(map(len, row[4:]))
+    if row[2] & CATALOG:
+        return ROW_BYTES + sum(map(len, row[4:15])) + sum(map(len, row[15]))
+    return ROW_BYTES + sum(map(len, row[4:9])) + value_bytes_of((row,))
+
+
+def value_bytes_of(rows: Sequence[Row]) -> int:
+    """How many bytes the kept values of keys and the bodies of config entries have."""
+    total = 0
+    for row in rows:
+        if row[2] == KEY_SET:
+            if row[6] is not None:
+                total += len(row[6]) + (len(row[7][2]) if row[7] else 0)
+        elif row[2] == KEYS_DELETED and row[4]:
+            total += sum(map(len, filter(None, row[4][2])))
+        elif row[2] == CONFIG:
+            total += len(row[9] or b"") + (len(row[10][1]) if row[10] else 0)
+    return total
 
 
 def _bytes_of(columns: Columns) -> int:
@@ -179,15 +275,18 @@ def deleted_version(row: Row, at: int) -> Version | None:
     return indexes[at], flags[at], values[at]
 
 
-def without_values(rows: Iterable[Row], prefixes: tuple[bytes, ...]) -> list[Row]:
-    """The rows, with values only under `prefixes`."""
+def without_values(rows: Iterable[Row], keeps: Keeps | None) -> list[Row]:
+    """The rows, of either format, with the values that `keeps` allows; None: without any, also of config entries."""
     kept = []
     for row in rows:
-        if row[2] == KEY_SET and not row[3].startswith(prefixes):
-            kept.append((*row[:6], None, None))
+        if row[2] == KEY_SET and not (keeps and keeps(row[0], row[3])):
+            kept.append((*row[:6], None, None, *row[8:]))
         elif row[2] == KEYS_DELETED and row[4]:
-            values = [each if key.startswith(prefixes) else None for key, each in zip(row[3], row[4][2], strict=True)]
-            kept.append((*row[:4], (*row[4][:2], values)))
+            pairs = zip(row[3], row[4][2], strict=True)
+            values = [value if keeps and keeps(row[0], key) else None for key, value in pairs]
+            kept.append((*row[:4], (*row[4][:2], values) if keeps else (), *row[5:]))
+        elif row[2] == CONFIG and keeps is None:
+            kept.append((*row[:9], None, None, *row[11:]))
         else:
             kept.append(row)
     return kept

@@ -14,6 +14,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import LeadershipLost, RPCError
+from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.seams import Measure, Proposer, unmeasured
 from pyconsul_agent.state.table import fold
@@ -25,6 +26,8 @@ RETRY_S = 5.0
 REASSERT_TIMEOUT_S = 60.0
 EVENTS_MAX = 4096
 """Member events waiting for the leader; beyond it a full reconcile makes up for those dropped."""
+MEMBERS, ESTABLISH = "leader:members", "leader:establish"
+"""The journal's actors for what the loop itself writes; a duty is named after itself."""
 
 
 class Duty(Protocol):
@@ -104,7 +107,8 @@ class LeaderLoop:
         if self._task is not None:
             for member in self._members():
                 if fold(member.name) == fold(name):
-                    await self._reconciler.introduce(member)
+                    with acting_as(MEMBERS):
+                        await self._reconciler.introduce(member)
 
     async def reassert(self) -> None:
         """Begin the duties anew, since the state has been replaced; returns when that is done. Raises RPCError."""
@@ -144,7 +148,8 @@ class LeaderLoop:
         try:
             while True:
                 try:
-                    await self._round()
+                    with acting_as(MEMBERS):
+                        await self._round()
                 except Exception as error:
                     # The edge of the task: without it this server would lead on and never be ready for reads.
                     self._log.error("leader duties failed, trying again", error=f"{type(error).__name__}: {error}")
@@ -154,8 +159,9 @@ class LeaderLoop:
             await running.close()
 
     async def _establish_all(self) -> None:
-        for step in self._establish:
-            await step()
+        with acting_as(ESTABLISH):
+            for step in self._establish:
+                await step()
         self.ready = True
         self._later_due = True
         self._on_ready()
@@ -186,7 +192,8 @@ class LeaderLoop:
         """The edge of a duty: one that fails is begun again, since nobody else does its work."""
         while True:
             try:
-                return await duty()
+                with acting_as("leader:" + name.lower().replace(" ", "-")):
+                    return await duty()
             except Exception as error:
                 self._log.error("leader duty failed, trying again", duty=name, error=f"{type(error).__name__}: {error}")
                 await sleep(RETRY_S)

@@ -12,10 +12,11 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history import journal as module
-from pyconsul_agent.server.history.folder import DiskFolder
+from pyconsul_agent.server.history.folder import Folder
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.history.pages import Page, Reader, Selection
+from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.rows import KEYS_DELETED, Commit, deleted_version
+from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.state import kv
@@ -50,7 +51,10 @@ class Server:
         self.index, self.log = 0, Lines()
         self.machine = StateMachine(Store(), lambda: 0.0)
         config = HistoryConfig(max_age_s=3600, max_bytes=max_bytes, kv_prefixes=(b"",))
-        self.journal = Journal(config, DiskFolder(files, path, soon), lambda: self.index, lambda: NOW_NS, self.log)
+        self.journal = Journal(
+            config, Folder(files, path, soon), self.machine.store, self.log,
+            applied=lambda: self.index, met_at=lambda: 0, wall_ns=lambda: NOW_NS,
+        )  # fmt: skip
         self.machine.observe(self.journal)
 
     async def start(self, last_index=10**6, snapshot=0):
@@ -71,7 +75,10 @@ class Server:
     async def read(self, after=0, **more):
         """None if changes are gone."""
         request = ChangesRequest(**{"limit": 10_000, **more})
-        page, reader = Page(request, Selection(request, MANAGE, (b"",), lists=False)), Reader(self.journal)
+        page, reader = (
+            Page(request, Selection(request, MANAGE, self.journal.values, 0, lists=False)),
+            Reader(self.journal),
+        )
         if request.newest:
             await reader.backward(page, after, self.journal.head)
         elif not await reader.forward(page, after, self.journal.head):
@@ -81,6 +88,10 @@ class Server:
     async def indexes(self, after=0, **more):
         found = await self.read(after, **more)
         return None if found is None else [change.index for change in found]
+
+
+def written(rows, size, through):
+    return blocks.encode(block for block, _ in blocks.of_write(rows, size, through))
 
 
 def simulated(scenario, seed=1):
@@ -195,7 +206,7 @@ def test_a_missing_segment_takes_all_before_it_along():
             server.write(1)
             await asyncio.sleep(2)
         await server.journal.stop()
-        files.remove(f"/history/{files.list_dir('/history')[1]}")
+        files.remove("/history/" + [name for name in files.list_dir("/history") if name.endswith(".v2")][1])
         server = await Server(files, max_bytes=2**16).start(snapshot=64)
         assert await server.indexes() is None
         assert await server.indexes(server.journal.since) == list(range(33, 65))
@@ -233,7 +244,7 @@ def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_
     class Recorder:
         def committed(self, index, replaced, cleared):
             assert cleared
-            found.extend(Commit(index, 0, (b"",), 100_000).derive(replaced, cleared))
+            found.extend(Commit(index, 0, (b"",), 100_000, "", store.tables).derive(replaced, cleared))
 
     store.recorder = Recorder()
     with store.begin(2) as txn:
@@ -242,8 +253,8 @@ def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_
         kv.delete_tree(txn, b"t/")
         kv.put(txn, DirEntry(key=b"t/0007", value=b"again"))
         kv.delete(txn, b"a")
-    assert found[0][3:] == (b"t/0007", 0, "", b"again", (1, 0, b"v" * 100))
-    stored = [row for block in blocks.decode(blocks.encode(found, 10**6, 2)) for row in block.rows()]
+    assert found[0][3:] == (b"t/0007", 0, "", b"again", (1, 0, b"v" * 100), "", "")
+    stored = [row for block in blocks.decode(written(found, 10**6, 2)) for row in block.rows()]
     assert {row[2] for row in stored[1:]} == {KEYS_DELETED}
     assert [key for row in stored[1:] for key in row[3]] == [b"a", *(b"t/%04d" % n for n in range(3000) if n != 7)]
     versions = [version for row in stored[1:] for at in range(len(row[3])) if (version := deleted_version(row, at))]
@@ -251,7 +262,7 @@ def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_
 
 
 def test_a_write_that_is_torn_anywhere_does_not_count():
-    row = (1, 0, KEYS_DELETED, [b"k"] * 6000, ())
-    first, second = blocks.encode([], 0, 0), blocks.encode([row, row], 10**6, 1)
+    row = (1, 0, KEYS_DELETED, [b"k"] * 6000, (), "")
+    first, second = written([], 0, 0), written([row, row], 10**6, 1)
     assert {len(blocks.decode(first + second[:end])) for end in range(0, len(second), 97)} == {1}
     assert len(blocks.decode(first + second + bytes(100))) == 3

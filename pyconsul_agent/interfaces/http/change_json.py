@@ -1,0 +1,103 @@
+"""Changes of the journal, and the plan of a rollback, as users see them."""
+
+from __future__ import annotations
+
+import json
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from pyconsul_agent.interfaces.http.config import entry_json
+from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.config_requests import ConfigEntryResponse
+from pyconsul_agent.structs.history import UNKNOWN, Change, RollbackReply
+from pyconsul_agent.version import Presented
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.go.gojson import Ordered
+from pyconsul_agent.wire.go.gotypes import format_time
+
+
+class Style(NamedTuple):
+    """How changes are shown: with `values`; with the history in the IDs of events; config entries as `presented`."""
+
+    values: bool
+    histories: bool
+    presented: Presented
+
+
+@lru_cache(maxsize=1)  # the rows of a commit have one
+def _time(time_ns: int) -> str:
+    return format_time(instant(time_ns))
+
+
+def _text(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")
+
+
+def change_json(change: Change, style: Style) -> Ordered:
+    """One change."""
+    shown = Ordered(
+        Index=change.index, Time=_time(change.time_ns), Kind=change.kind, Op="delete" if change.deleted else "set",
+        Action="delete" if change.deleted else change.action, Actor=change.actor or UNKNOWN,
+    )  # fmt: skip
+    if change.kind == "kv":
+        _add_key(shown, change, style.values)
+    elif change.kind == "config":
+        _add_config_entry(shown, change, style)
+    elif change.kind == "acl":
+        shown.update(Type=change.type, ID=change.id, Name=change.name)
+    else:
+        _add_catalog(shown, change)
+    if change.fields:
+        shown["Fields"] = json.loads(change.fields, object_pairs_hook=Ordered)
+    return shown
+
+
+def _add_key(shown: Ordered, change: Change, values: bool) -> None:
+    shown.update(Key=_text(change.key), Flags=change.flags, Session=change.session, HasValue=change.has_value)
+    if change.previous_session:
+        shown["PreviousSession"] = change.previous_session
+    if values and change.has_value:
+        shown["Value"] = change.value or b""
+    if change.previous_index:
+        shown["Previous"] = previous = Ordered(Index=change.previous_index, Flags=change.previous_flags)
+        if values:
+            previous["Value"] = change.previous_value or b""
+
+
+def _add_catalog(shown: Ordered, change: Change) -> None:
+    shown["Node"] = change.node
+    if change.kind != "node":
+        shown.update(ServiceID=change.service_id, ServiceName=change.service_name)
+    if change.kind == "check":
+        shown.update(CheckID=change.check_id, Status=change.status, PreviousStatus=change.previous_status)
+    if change.output:
+        shown["Output"] = change.output
+
+
+def _add_config_entry(shown: Ordered, change: Change, style: Style) -> None:
+    def entry(body: bytes) -> Any:
+        found = msgpack.decode(ConfigEntryResponse, body).entry
+        return None if found is None else entry_json(found, style.presented)
+
+    shown.update(Type=change.type, Name=change.name, HasValue=change.has_value)
+    if change.value:
+        shown["Entry"] = entry(change.value)
+    if change.previous_index:
+        shown["Previous"] = previous = Ordered(Index=change.previous_index)
+        if change.previous_value:
+            previous["Entry"] = entry(change.previous_value)
+
+
+def plan_json(reply: RollbackReply, values: bool) -> Ordered:
+    """The answer to a rollback."""
+    steps = []
+    for step in reply.steps or ():
+        steps.append(shown := Ordered(Key=_text(step.key), Action=step.action))
+        if step.action != "delete":
+            shown["Flags"] = step.flags
+            if values:
+                shown["Value"] = step.value or b""
+    return Ordered(
+        Index=reply.index, Done=reply.done, Reason=reply.refusal, Steps=steps,
+        Locked=[*map(_text, reply.locked or ())], Missing=[*map(_text, reply.missing or ())],
+    )  # fmt: skip

@@ -1,0 +1,119 @@
+"""What an update changed in a registration, a config entry or an ACL object, as the JSON of `Fields`. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from typing import Any
+
+from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, kind_of, name_of
+from pyconsul_agent.structs.config_requests import ConfigEntryResponse
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gojson import Ordered
+
+FIELD_BYTES_MAX = 4096
+"""A field whose old and new value take more is only named."""
+ACL_TYPES = {
+    "acl-tokens": "token",
+    "acl-policies": "policy",
+    "acl-roles": "role",
+    "acl-binding-rules": "binding-rule",
+    "acl-auth-methods": "auth-method",
+}
+"""By table."""
+
+_NEVER = frozenset({"SecretID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime"})
+_TOLD_ELSEWHERE = frozenset({"Status", "Output", "ID", "AccessorID", "CheckID"})
+_ONLY_NAMED = frozenset({"Proxy", "Connect", "Definition", "Config"})
+"""They may hold credentials."""
+_LINKS = frozenset({"Policies", "Roles"})
+
+
+def of_registration(old: Any, new: Any) -> bytes:
+    """Of a node, an instance or a check."""
+    changed = _changed(old, new, _NEVER | {"Status", "Output"})
+    return _listed([_field(*each) for each in changed])
+
+
+def of_acl(old: Any, new: Any) -> bytes:
+    """One of the two may be None."""
+    changed = _changed(old, new, _NEVER | _TOLD_ELSEWHERE)
+    return _listed([_field(name, _by_name(name, was), _by_name(name, now)) for name, was, now in changed])
+
+
+def of_config_entry(old: Any, new: Any) -> bytes:
+    """One of the two may be None. Only the actions of intentions are shown: other contents are kept as values."""
+    found: list[bytes] = []
+    skipped = _NEVER
+    if kind_of(new or old) == "service-intentions":
+        skipped |= {"Sources"}
+        was, now = _sources(old), _sources(new)
+        differing = [name for name in sorted(was | now) if _meaning(was.get(name)) != _meaning(now.get(name))]
+        found = [_field(f"Sources.{name}", _action(was.get(name)), _action(now.get(name))) for name in differing]
+    if old is not None and new is not None:
+        found += [_named(name) for name, _, _ in _changed(old, new, skipped)]
+    return _listed(found)
+
+
+def config_names(entry: Any) -> tuple[str, str, str]:
+    """Type, name and ID."""
+    return kind_of(entry), name_of(entry), ""
+
+
+def config_body(entry: Any) -> bytes | None:
+    """An entry as it is kept; None for the kind that holds a private key."""
+    return None if kind_of(entry) == INLINE_CERTIFICATE else msgpack.encode(ConfigEntryResponse(entry=entry))
+
+
+def acl_names(table: str, row: Any) -> tuple[str, str, str]:
+    """Type, name and ID."""
+    match kind := ACL_TYPES[table]:
+        case "token":
+            return kind, row.description, row.accessor_id
+        case "binding-rule":
+            return kind, row.description, row.id
+        case "auth-method":
+            return kind, row.name, ""
+    return kind, row.name, row.id
+
+
+def _changed(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[str, Any, Any]]:
+    """Go's name, old and new value of each field that differs. Nothing and an empty value are the same."""
+    found = []
+    for each in fields(old if new is None else new):
+        name, was, now = each.metadata.get("wire"), getattr(old, each.name, None), getattr(new, each.name, None)
+        if name and name not in skipped and not each.metadata.get("json_hidden") and (was or None) != (now or None):
+            found.append((name, was, now))
+    return found
+
+
+def _by_name(field: str, value: Any) -> Any:
+    return [link.name or link.id for link in value] if field in _LINKS and value else value
+
+
+def _sources(entry: Any) -> dict[str, Any]:
+    sources = () if entry is None else entry.sources or ()
+    return {f"{each.peer}/{each.name}" if getattr(each, "peer", "") else each.name: each for each in sources}
+
+
+def _meaning(source: Any) -> object:
+    return None if source is None else (source.action, source.permissions or None, source.description)
+
+
+def _action(source: Any) -> str | None:
+    return None if source is None else source.action or "permissions"
+
+
+def _field(name: str, old: Any, new: Any) -> bytes:
+    if name in _ONLY_NAMED:
+        return _named(name)
+    shown = gojson.encode(Ordered(Name=name, Old=old, New=new)).rstrip()
+    return shown if len(shown) <= FIELD_BYTES_MAX else _named(name)
+
+
+def _named(name: str) -> bytes:
+    return gojson.encode(Ordered(Name=name)).rstrip()
+
+
+def _listed(shown: list[bytes]) -> bytes:
+    return b"[%s]" % b",".join(shown) if shown else b""

@@ -1,0 +1,195 @@
+"""The index of a segment: for each subject, the blocks with a row about it. Pure.
+
+A subject is a letter and a name, so that a prefix of keys, the rules of a token and a span of time are ranges of
+subjects. An index file is a head, which stays in memory, and pages of subjects in order, of which a read fetches those
+that it needs. It follows from its segment, and is made again when it is missing or damaged.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.server.history import blocks
+from pyconsul_agent.server.history.blocks import Block
+from pyconsul_agent.server.history.rows import (
+    CATALOG,
+    KEY_SET,
+    KEYS_DELETED,
+    Row,
+    value_bytes_of,
+)
+from pyconsul_agent.state.store import raw
+from pyconsul_agent.state.table import fold, prefix_end
+
+KEY, ACTOR, FORM, TIME, DELETION = b"k", b"a", b"f", b"t", b"d"
+NODE_NAME, SERVICE_NAME = b"n", b"s"
+"""As they are spelled, for rights. Rows of nodes have the empty service."""
+NODE_FOLDED, SERVICE_FOLDED, NAME_FOLDED = b"N", b"S", b"C"
+TIME_BITS = 32
+"""Of nanoseconds that are left out: subjects of time are some four seconds apart."""
+PAGE_SUBJECTS = 64
+
+Range = tuple[bytes, bytes]
+"""The subjects from the first up to, and without, the second."""
+Condition = Sequence[Range]
+"""A block meets it if it has a subject in any of the ranges."""
+Wanted = Sequence[Sequence[Condition]]
+"""A block is wanted if it meets all conditions of any of the alternatives."""
+Parts = Callable[[Sequence[tuple[int, int]]], list[bytes]]
+"""Reads parts of one file."""
+
+
+def exactly(subject: bytes) -> Range:
+    """One subject."""
+    return subject, subject + b"\0"
+
+
+def beginning(prefix: bytes) -> Range:
+    """The subjects with a prefix, which begins with a letter."""
+    return prefix, prefix_end(prefix) or b"\xff"
+
+
+def moment(time_ns: int) -> bytes:
+    """The subject of a time."""
+    return TIME + (min(max(time_ns, 0), 2**63) >> TIME_BITS).to_bytes(4)
+
+
+def subjects_of(rows: Sequence[Row]) -> set[bytes]:
+    """All that these rows are about."""
+    found = {KEY + row[3] for row in rows if row[2] == KEY_SET}
+    for form, time, actor in {(row[2], row[1] >> TIME_BITS, row[-1]) for row in rows}:
+        found.update((FORM + bytes((form,)), moment(time << TIME_BITS), ACTOR + raw(actor)))
+    for row in [row for row in rows if row[2] != KEY_SET]:
+        if row[2] == KEYS_DELETED:
+            found.update(KEY + key for key in row[3])
+        elif row[2] & CATALOG:
+            found.update((NODE_NAME + raw(row[4]), SERVICE_NAME + raw(row[6]), NODE_FOLDED + row[10]))
+            found.update(SERVICE_FOLDED + name for name in (row[11], *map(fold, row[15])))
+        else:
+            found.update((NAME_FOLDED + fold(row[5]), NAME_FOLDED + fold(row[6])))
+        if row[2] == KEYS_DELETED or row[3]:
+            found.add(DELETION)
+    return found
+
+
+class SegmentIndex:
+    """The blocks of a segment: `offsets` are where they begin and the last ends, `lasts` their `Block.last`."""
+
+    def __init__(self, offsets: Iterable[int] = (0,), lasts: Iterable[int] = (), value_bytes: int = 0) -> None:
+        self.offsets, self.lasts = array("Q", offsets), array("Q", lasts)
+        self.value_bytes = value_bytes
+
+    def blocks_with(self, condition: Condition) -> set[int]:
+        """Their numbers. Raises DecodeError and OSError."""
+        raise NotImplementedError
+
+    def parts(self, wanted: Wanted, after: int, through: int) -> list[tuple[int, int]]:
+        """Start and end of the wanted blocks that may have rows behind `after`, up to `through`; neighbors as one."""
+        found: set[int] = set()
+        for first, *others in wanted:
+            meeting = self.blocks_with(first)
+            for condition in others:
+                meeting = meeting and meeting & self.blocks_with(condition)
+            found |= meeting
+        low, high = bisect_right(self.lasts, after), bisect_right(self.lasts, through)
+        parts: list[tuple[int, int]] = []
+        for number in sorted(number for number in found if low <= number <= high):
+            start, end = self.offsets[number], self.offsets[number + 1]
+            parts.append((parts.pop()[0] if parts and parts[-1][1] == start else start, end))
+        return parts
+
+
+class GrowingIndex(SegmentIndex):
+    """In memory, while its segment is written."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._blocks: dict[bytes, tuple[int, ...] | list[int]] = {}
+        self._ordered: list[bytes] = []
+        self._unordered: list[bytes] = []
+
+    def add(self, block: Block, rows: Sequence[Row]) -> None:
+        """The next block."""
+        number, known = len(self.lasts), self._blocks
+        subjects = subjects_of(rows)
+        new = subjects.difference(known)
+        for subject in subjects - new:
+            if isinstance(numbers := known[subject], list):
+                numbers.append(number)
+            else:
+                known[subject] = [*numbers, number]
+        known.update(dict.fromkeys(new, (number,)))  # most keys come once, and share this tuple
+        self._unordered += new
+        self.offsets.append(self.offsets[-1] + block.size)
+        self.lasts.append(block.last)
+        self.value_bytes += value_bytes_of(rows)
+
+    def _subjects(self) -> list[bytes]:
+        if self._unordered:
+            self._ordered += self._unordered
+            self._ordered.sort()
+            self._unordered = []
+        return self._ordered
+
+    def blocks_with(self, condition: Condition) -> set[int]:
+        subjects = self._subjects()
+        found: set[int] = set()
+        for low, high in condition:
+            found.update(*map(self._blocks.get, subjects[bisect_left(subjects, low) : bisect_left(subjects, high)]))  # type: ignore[arg-type]
+        return found
+
+    def encode(self, file_size: int) -> bytes:
+        """The index file of a segment whose own file has this size."""
+        subjects = self._subjects()
+        pieces = [subjects[at : at + PAGE_SUBJECTS] for at in range(0, len(subjects), PAGE_SUBJECTS)]
+        pages = [blocks.sealed((piece, [*map(self._blocks.get, piece)])) for piece in pieces]
+        firsts, ends = [piece[0] for piece in pieces], [*accumulate(map(len, pages), initial=0)]
+        head = (file_size, self.offsets.tolist(), self.lasts.tolist(), self.value_bytes, firsts, ends)
+        return b"".join((blocks.sealed(head), *pages))
+
+
+class StoredIndex(SegmentIndex):
+    """In a file. `file_size` is that of the segment's file when the index was made, `size` that of its own."""
+
+    def __init__(self, read: Parts) -> None:
+        """Raises DecodeError and OSError."""
+        self._read = read
+        self._start = blocks.sealed_size(read([(0, blocks.FRAME_BYTES)])[0])
+        head = blocks.unsealed(read([(0, self._start)])[0])
+        self.file_size: int = head[0]
+        super().__init__(*head[1:4])
+        self._firsts: Sequence[bytes] = head[4]
+        self._ends = array("Q", head[5])
+        self.size = self._start + self._ends[-1]
+
+    def blocks_with(self, condition: Condition) -> set[int]:
+        firsts, start, ends = self._firsts, self._start, self._ends
+        spans = [range(max(bisect_right(firsts, low) - 1, 0), bisect_left(firsts, high)) for low, high in condition]
+        numbers = sorted(set().union(*spans))
+        data = self._read([(start + ends[number], start + ends[number + 1]) for number in numbers]) if numbers else ()
+        pages = dict(zip(numbers, map(blocks.unsealed, data), strict=True))
+        found: set[int] = set()
+        for (low, high), span in zip(condition, spans, strict=True):
+            for subjects, lists in map(pages.__getitem__, span):
+                found.update(*lists[bisect_left(subjects, low) : bisect_left(subjects, high)])
+        return found
+
+
+def index_of(data: bytes) -> GrowingIndex:
+    """Of the complete writes of a segment. Raises DecodeError."""
+    index = GrowingIndex()
+    for block in blocks.decode(data):
+        index.add(block, block.rows())
+    return index
+
+
+def exact_blocks(data: bytes, size: int) -> list[Block]:
+    """The blocks of a part that an index names. Raises DecodeError."""
+    found = blocks.readable(data)
+    if sum(block.size for block in found) != size:
+        raise DecodeError("a block is damaged")
+    return found

@@ -1,0 +1,106 @@
+"""What the journal knows beside its rows: which history an index belongs to, and which values it may keep. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping, Sequence
+from operator import itemgetter
+
+from pyconsul_agent import patterns
+
+TERMS_MAX = 1024
+UNKNOWN = (-1, -1)
+_HISTORY = patterns.pattern(r"([0-9a-f]{1,16})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16})")
+_START = itemgetter(0)
+
+Term = tuple[int, int, int]
+"""Index, raft term and time (nanoseconds) of an empty entry with which a leader begins, or goes on after a restore."""
+
+
+def history_of(term: Term) -> str:
+    """A term as readers get it; empty for one that is not known."""
+    return "" if term[1:] == UNKNOWN else ".".join(f"{number:x}" for number in term)
+
+
+def term_of(history: str) -> Term | None:
+    """The reverse; None for any other text."""
+    found = _HISTORY.fullmatch(history)
+    return None if found is None else (int(found[1], 16), int(found[2], 16), int(found[3], 16))
+
+
+class Terms:
+    """The terms of this server's log, oldest first. Each lasts until the next one begins.
+
+    Two logs that have the same first entry of a term are the same before it, and for as long as both are in that term:
+    one leader wrote those entries. The time tells apart the clusters that use the same numbers.
+    """
+
+    def __init__(self, terms: Sequence[Term] = ()) -> None:
+        self.all = list(terms)
+        self.is_saved = True
+
+    def began(self, term: Term) -> None:
+        """Raft has applied such an entry, perhaps again."""
+        if term not in self.all:
+            self.all = [*self.all[: bisect_left(self.all, term[0], key=_START)], term][-TERMS_MAX:]
+            self.is_saved = False
+
+    def unknown_from(self, index: int) -> None:
+        """The entries up to `index` were not seen."""
+        self.began((index, *UNKNOWN))
+
+    def learn(self, term: Term, through: int) -> None:
+        """Another server is in this term at index `through`: it may be the one that is not known here."""
+        if self.all and self.all[-1][1:] == UNKNOWN and term[0] <= self.all[-1][0] <= through:
+            self.all = [*(each for each in self.all if each[0] < term[0]), term]
+            self.is_saved = False
+
+    def history_at(self, index: int) -> str:
+        """Empty if it is not known."""
+        at = bisect_right(self.all, index, key=_START)
+        return history_of(self.all[at - 1]) if at else ""
+
+    def has(self, history: str, index: int) -> bool:
+        """Whether this log is, up to `index`, the one of a server that was in that history then or later."""
+        if (term := term_of(history)) is None:
+            return False
+        at = bisect_left(self.all, term[0], key=_START)
+        return self.all[at : at + 1] == [term] and all(index < later[0] for later in self.all[at + 1 : at + 2])
+
+    def had(self, index: int, raft_term: int, time_ns: int) -> bool:
+        """Whether this log was in that raft term at `index`, and since before that time."""
+        at = bisect_right(self.all, index, key=_START)
+        return at > 0 and self.all[at - 1][1] == raft_term and self.all[at - 1][2] <= time_ns
+
+
+class KeptValues:
+    """Which values of keys may be recorded and shown."""
+
+    def __init__(self, prefixes: tuple[bytes, ...]) -> None:
+        self.prefixes = prefixes
+        self.floors: dict[bytes, int] = {}
+        """For prefixes the index behind which their values are recorded. Raft replays older entries, too."""
+        self.is_saved = False
+        self.forgotten: dict[bytes, int] = {}
+        """For keys the index up to which their values are still to be erased from files."""
+
+    def take_up(self, floors: Mapping[bytes, int]) -> None:
+        """Those of the last run, as far as their prefixes are still kept."""
+        self.floors = {prefix: floor for prefix, floor in floors.items() if prefix.startswith(self.prefixes)}
+        for prefix in self.prefixes:
+            if wider := [floor for each, floor in floors.items() if prefix.startswith(each)]:
+                self.floors[prefix] = min(wider)
+
+    def begin_behind(self, index: int) -> None:
+        """The cluster's log ended there when this server met it: new prefixes are kept from then on."""
+        if new := [prefix for prefix in self.prefixes if prefix not in self.floors]:
+            self.floors = self.floors | dict.fromkeys(new, index)
+            self.is_saved = False
+
+    def recorded_at(self, index: int) -> tuple[bytes, ...]:
+        """The prefixes under which the values of an entry are recorded."""
+        return tuple(prefix for prefix, floor in self.floors.items() if floor < index)
+
+    def allows(self, index: int, key: bytes) -> bool:
+        """Whether the values of a recorded change may be there."""
+        return key.startswith(self.prefixes) and index > self.forgotten.get(key, 0)

@@ -1,0 +1,72 @@
+"""The plan that makes a tree of keys what it was at an earlier index. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from pyconsul_agent.state.table import Table
+from pyconsul_agent.structs.history import Change, RollbackReply, RollbackStep
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
+
+KEYS_MAX = 10_000
+BYTES_MAX = 4 * 1024 * 1024
+"""Of keys and values: the transaction is one entry of the log."""
+TOO_MANY = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
+TOO_LARGE = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
+WRITTEN_SINCE = "a key under the prefix was written after the plan was made"
+NOT_KEPT = "the earlier values of some keys are not kept (see history.kv_prefixes, max_age and max_value_bytes)"
+
+
+class Plan:
+    """Collects the first change of each key behind the index, which tells what the key was then."""
+
+    def __init__(self) -> None:
+        self.last_index = 0
+        """Of the newest change."""
+        self.refusal = ""
+        self._first: dict[bytes, Change] = {}
+        self._bytes = 0
+
+    def add(self, changes: Iterable[Change]) -> None:
+        """The next changes, with values."""
+        for change in changes:
+            self.last_index = change.index
+            if change.key not in self._first:
+                self._first[change.key] = Change(
+                    is_new=change.is_new, previous_index=change.previous_index, previous_flags=change.previous_flags,
+                    previous_value=change.previous_value,
+                )  # fmt: skip
+                self._bytes += len(change.key) + len(change.previous_value or b"")
+        self.refusal = TOO_MANY if len(self._first) > KEYS_MAX else TOO_LARGE if self._bytes > BYTES_MAX else ""
+
+    def against(self, keys: Table[DirEntry], index: int) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
+        """The steps from `keys`, which are as of `index`, and operations that fail if a key is no longer so."""
+        steps, ops, locked, missing = [], [], [], []
+        for key, first in sorted(self._first.items()):
+            now = keys.get(key)
+            value, flags = first.previous_value or b"", first.previous_flags
+            is_same = first.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
+            if is_same or (first.is_new and now is None):
+                continue
+            if now is not None and now.session:
+                locked.append(key)
+            elif now is not None and first.is_new:
+                steps.append(RollbackStep(key=key, action="delete"))
+                ops.append(_op("delete-cas", DirEntry(key=key, modify_index=now.modify_index)))
+            elif first.previous_index:
+                steps.append(RollbackStep(key=key, action="update" if now else "create", flags=flags, value=value))
+                locks, present = (now.lock_index, now.modify_index) if now else (0, 0)
+                entry = DirEntry(key=key, value=value or None, flags=flags, lock_index=locks, modify_index=present)
+                ops.append(_op("cas", entry))
+            else:
+                missing.append(key)
+        reply = RollbackReply(
+            index=index, steps=tuple(steps), locked=tuple(locked), missing=tuple(missing),
+            refusal=NOT_KEPT if missing else "",
+        )  # fmt: skip
+        return reply, tuple(ops)
+
+
+def _op(verb: str, entry: DirEntry) -> TxnOp:
+    return TxnOp(kv=TxnKVOp(verb=verb, dir_ent=entry))

@@ -1,0 +1,263 @@
+"""Which rows a request means and its caller may see, and what the caller gets of them. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Any
+
+from pyconsul_agent.acl.authorizer import Authorizer, NameRules
+from pyconsul_agent.acl.rules import LIST, READ
+from pyconsul_agent.acl.visible import reads_config_entry
+from pyconsul_agent.server.history import lookup
+from pyconsul_agent.server.history.lookup import Condition, Wanted, beginning, exactly
+from pyconsul_agent.server.history.marks import KeptValues
+from pyconsul_agent.server.history.rows import (
+    ACL,
+    CATALOG,
+    CHECK,
+    CONFIG,
+    FORMS,
+    KEY_SET,
+    KEYS,
+    KEYS_DELETED,
+    NODE,
+    SERVICE,
+    Row,
+    Version,
+    deleted_version,
+    key_action,
+)
+from pyconsul_agent.state.store import node_prefix, raw
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesRequest
+
+RANGES_MAX = 256
+"""A token with rules for more is looked up as if it could read all that lies between them."""
+_KINDS = {form: kind for kind, form in FORMS.items()}
+_ACL_TABLES = ("acl-tokens", "acl-policies", "acl-roles", "acl-binding-rules", "acl-auth-methods")
+
+
+class Selection:
+    """`lists`: the names of keys take `key:list`. Changes before `oldest_ns` are shown without values."""
+
+    __slots__ = (
+        "_actor", "_kept", "_key_level", "_keys", "_name", "_node", "_request", "_rights", "_service", "_wanted",
+        "forms", "oldest_ns", "unattributed",
+    )  # fmt: skip
+
+    def __init__(
+        self, request: ChangesRequest, rights: Authorizer, kept: KeptValues, oldest_ns: int, *, lists: bool
+    ) -> None:
+        self._request = request
+        self._rights = rights
+        self._kept = kept
+        self.oldest_ns = oldest_ns
+        self._key_level = LIST if lists and not request.key else READ
+        self._node, self._service, self._name = fold(request.node), fold(request.service), fold(request.name)
+        self._actor = "" if request.actor == UNKNOWN else request.actor or None
+        self._wanted: Wanted | None = None
+        self._keys: tuple[bytes, bytes] | None = None
+        """Bounds of the keys that may be meant, once `wanted` has worked them out."""
+        self.unattributed = False
+        """Whether a change was passed over only because its actor is not known."""
+        self.forms = sum({FORMS.get(kind, 0) for kind in request.kinds}) if request.kinds else KEYS | CATALOG
+        for is_asked, forms in (
+            (request.key or request.prefix, KEYS),
+            (request.node, CATALOG),
+            (request.service, SERVICE | CHECK),
+            (request.type or request.name, CONFIG | ACL),
+            (request.op == "set", ~KEYS_DELETED),
+            (request.op == "delete", ~KEY_SET),
+            (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEYS),  # no row is looked at in vain
+            (rights.nodes.highest < READ, ~CATALOG),
+            (not rights.acl_read(), ~ACL),
+        ):
+            if is_asked:
+                self.forms &= forms
+
+    def watch(self) -> WatchSet:
+        """What a commit must touch to have such a row."""
+        watch, request = WatchSet(), self._request
+        if self.forms & KEYS and request.key:
+            watch.row("kvs", request.key)
+        elif self.forms & KEYS:
+            watch.prefix("kvs", request.prefix)
+        if self.forms & NODE:
+            watch.prefix("nodes", self._node)
+        for form, table, index in ((SERVICE, "services", "name"), (CHECK, "checks", "service")):
+            if self.forms & form and self._service and not (form == CHECK and request.node_checks):
+                watch.lookup(table, index, self._service)
+            elif self.forms & form:
+                watch.prefix(table, node_prefix(request.node) if request.node else b"")
+        for table in ("config-entries",) * bool(self.forms & CONFIG) + _ACL_TABLES * bool(self.forms & ACL):
+            watch.prefix(table, b"")
+        return watch
+
+    # --- blocks -------------------------------------------------------------------------------------------------------
+
+    def wanted(self) -> Wanted:
+        """The blocks that may have such a row."""
+        if self._wanted is None:
+            self._wanted = self._alternatives()
+        request = self._request
+        shared: list[Condition] = []
+        if self._actor is not None:
+            actors = {self._actor} if self.unattributed else {self._actor, ""}
+            shared.append([exactly(lookup.ACTOR + raw(actor)) for actor in actors])
+        if request.since_ns or request.until_ns:
+            shared.append([(lookup.moment(request.since_ns), lookup.moment(request.until_ns or 2**63) + b"\0")])
+        if request.op == "delete":
+            shared.append([exactly(lookup.DELETION)])
+        return [[*shared, *conditions] for conditions in self._wanted]
+
+    def _alternatives(self) -> Wanted:
+        request, rights = self._request, self._rights
+        keys: list[Condition] = []
+        if request.key:
+            keys.append([exactly(lookup.KEY + request.key)])
+        elif request.prefix or rights.keys.lowest < self._key_level:
+            keys.append(_readable(lookup.KEY, rights.keys, self._key_level, request.prefix))
+        if keys and keys[0] and keys[0][-1][1].startswith(lookup.KEY):
+            self._keys = keys[0][0][0][1:], keys[0][-1][1][1:]
+        catalog: list[Condition] = [
+            [exactly(letter + name)]
+            for letter, name in ((lookup.SERVICE_FOLDED, self._service), (lookup.NODE_FOLDED, self._node))
+            if name
+        ]
+        if rights.nodes.lowest < READ:
+            catalog.append(_readable(lookup.NODE_NAME, rights.nodes, READ))
+        if rights.services.lowest < READ:
+            catalog.append([exactly(lookup.SERVICE_NAME), *_readable(lookup.SERVICE_NAME, rights.services, READ)])
+        named: list[Condition] = [[exactly(lookup.NAME_FOLDED + self._name)]] if self._name else []
+        found = []
+        for family, conditions in ((KEYS, keys), (CATALOG, catalog), (CONFIG | ACL, named)):
+            if forms := self.forms & family:
+                bits = [exactly(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
+                found.append(conditions if conditions and forms == family else [bits, *conditions])
+        return found
+
+    # --- rows ---------------------------------------------------------------------------------------------------------
+
+    def candidates(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Without most of those that give no change: cheaper than to ask `changes` for each."""
+        forms, means = self.forms, self._means
+        if self._keys is not None:  # a key outside them needs no look at the rules
+            low, high = self._keys
+            rows = [row for row in rows if row[2] != KEY_SET or low <= row[3] < high]
+        return [row for row in rows if row[2] & forms and (row[2] != KEY_SET or means(row[3]))]
+
+    def changes(self, row: Row, behind: bytes = b"") -> Iterator[Change]:
+        """What the caller gets of a row; of deleted keys, those `behind` one."""
+        request = self._request
+        if row[1] < request.since_ns or 0 < request.until_ns <= row[1]:
+            return
+        if self._actor not in (None, row[-1]):
+            if not row[-1] and not self.unattributed:
+                self.unattributed = any(self._visible(row, behind))
+            return
+        yield from self._visible(row, behind)
+
+    def _visible(self, row: Row, behind: bytes) -> Iterator[Change]:
+        form = row[2]
+        if form == KEY_SET:
+            if self._means(row[3]):
+                yield self._key_set(row)
+        elif form == KEYS_DELETED:
+            keys, head = row[3], self._head(row, "kv", "delete")
+            for at in range(bisect_right(keys, behind), len(keys)):
+                if self._means(keys[at]):
+                    previous = self._previous(row, keys[at], deleted_version(row, at))
+                    yield Change(deleted=True, key=keys[at], **head, **previous)
+        elif self._request.op not in ("", "delete" if row[3] else "set"):
+            return
+        elif form & CATALOG:
+            if self._means_catalog(row):
+                yield Change(
+                    deleted=row[3], node=row[4], service_id=row[5], service_name=row[6], check_id=row[7], status=row[8],
+                    previous_status=row[9], output=row[13], fields=row[14], **self._head(row, _KINDS[form], row[12]),
+                )  # fmt: skip
+        elif self._means_named(row):
+            yield self._named(row)
+
+    def _head(self, row: Row, kind: str, action: str) -> dict[str, Any]:
+        actor = row[-1]
+        is_shown = not actor or ":" in actor or self._rights.acl_read()
+        return {
+            "index": row[0],
+            "time_ns": row[1],
+            "kind": kind,
+            "action": action,
+            "actor": actor if is_shown else HIDDEN,
+        }
+
+    def _means(self, key: bytes) -> bool:
+        request = self._request
+        return key.startswith(request.prefix) and request.key in (b"", key) and self._may_read(key)
+
+    def _may_read(self, key: bytes) -> bool:
+        return self._rights.keys.level(key) >= self._key_level
+
+    def _means_catalog(self, row: Row) -> bool:
+        rights, node, service = self._rights, row[4], row[6]
+        if self._node not in (b"", row[10]):
+            return False
+        if self._service not in (b"", row[11]):
+            beside = row[15] if self._request.node_checks else ()
+            if not any(fold(name) == self._service and rights.service_read(name) for name in beside):
+                return False
+        return rights.node_read(node) and (not (service or row[2] == SERVICE) or rights.service_read(service))
+
+    def _means_named(self, row: Row) -> bool:
+        kind, name, id_ = row[4:7]
+        if self._request.type not in ("", kind) or self._name not in (b"", fold(name), fold(id_)):
+            return False
+        return row[2] == ACL or reads_config_entry(self._rights, kind, name)
+
+    def _named(self, row: Row) -> Change:
+        entry, previous = row[9:11] if row[1] >= self.oldest_ns else (None, None)
+        values = self._request.values
+        return Change(
+            deleted=row[3], type=row[4], name=row[5], id=row[6], fields=row[8], has_value=entry is not None,
+            value=entry if values else None, previous_index=previous[0] if previous else 0,
+            previous_value=previous[1] if previous and values else None, **self._head(row, _KINDS[row[2]], row[7]),
+        )  # fmt: skip
+
+    def _shows_values(self, row: Row, key: bytes) -> bool:
+        return row[1] >= self.oldest_ns and self._kept.allows(row[0], key)
+
+    def _key_set(self, row: Row) -> Change:
+        key, flags, session, value, previous, holder = row[3:9]
+        has_value = value is not None and self._shows_values(row, key)
+        return Change(
+            key=key, flags=flags, session=session, has_value=has_value, is_new=holder is None,
+            value=value if has_value and self._request.values else None,
+            previous_session=holder if holder and holder != session else "",
+            **self._head(row, "kv", key_action(row)), **self._previous(row, key, previous),
+        )  # fmt: skip
+
+    def _previous(self, row: Row, key: bytes, version: Version | None) -> dict[str, Any]:
+        if version is None or not self._shows_values(row, key):
+            return {}
+        value = version[2] if self._request.values else None
+        return {"previous_index": version[0], "previous_flags": version[1], "previous_value": value}
+
+
+def _readable(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
+    """The subjects of the names with `prefix` whose spelling has this level. A level changes only where a rule ends."""
+    is_text = letter != lookup.KEY
+    first, end = beginning(letter + prefix)
+    edges = {first, end}
+    for name in rules.names():
+        subject = letter + (raw(name) if is_text else name)
+        edges.update(edge for edge in (*exactly(subject), beginning(subject)[1]) if first < edge < end)
+    ordered = sorted(edges)
+    # As bytes, since an edge may end inside a character.
+    as_bytes: NameRules[bytes] = rules.as_bytes() if is_text else rules
+    ranges: list[lookup.Range] = []
+    for low, high in pairwise(ordered):
+        if as_bytes.level(low[1:]) >= level:
+            ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == low else low, high))
+    return ranges if len(ranges) <= RANGES_MAX else [(ranges[0][0], ranges[-1][1])]
