@@ -9,7 +9,7 @@ from pyconsul_agent.api.acl_rows import AuthMethod, BindingRule, Policy, Role, T
 from pyconsul_agent.api.agent import LocalAgent, LocalHealth, Member
 from pyconsul_agent.api.calls import Options, ReadOptions
 from pyconsul_agent.api.catalog import Catalog, CatalogService, NodeServices
-from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Version
+from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, ConfigVersion, Rollback, Version
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.client import Calls
 from pyconsul_agent.api.durations import Duration
@@ -40,7 +40,15 @@ class AwaitedKV(KV[Awaited]):
     async def rollback(self, key: str, index: int, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
         """Make `key` what its version `index` was, as a new version. Raises NotFound if that is not kept.
 
-        False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists)."""
+        False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists).
+        Raises LockConflict for a key that a session holds."""
+    async def rollback_tree(self, prefix: str, index: int, *, dry_run: bool=False, cas: int | None=None, history: str='', **options: Unpack[Options]) -> Rollback:
+        """Make the keys under `prefix` what they were at `index`, all or none; held locks are spared.
+
+        `cas` is the `index` of a dry run's plan. The result is false, with a `reason`, if it is refused. Raises
+        ChangesGone."""
+    async def forget(self, key: str, **options: Unpack[Options]) -> list[str]:
+        """Erase the values of `key` from all journals; the names of the servers that have not confirmed it."""
     async def put(self, key: str, value: str | bytes, *, cas: int | None=None, flags: int=0, **options: Unpack[Options]) -> bool:
         """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not."""
     async def acquire(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:
@@ -271,6 +279,10 @@ class AwaitedConfigEntries(ConfigEntries[Awaited]):
         """The entries of a kind."""
     async def delete(self, kind: str, name: str, **options: Unpack[Options]) -> None:
         """Remove an entry; one that is not there is no error."""
+    async def history(self, kind: str, name: str, *, limit: int=100, **options: Unpack[ReadOptions]) -> list[ConfigVersion]:
+        """The last `limit` versions that the journal has of an entry, oldest first."""
+    async def rollback(self, kind: str, name: str, index: int, **options: Unpack[Options]) -> bool:
+        """Make an entry what its version `index` was; False if it is written meanwhile. Raises NotFound."""
     async def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Document:
         """How the routers, splitters and resolvers of a service combine."""
 
@@ -349,7 +361,7 @@ class AwaitedCalls(Calls[Awaited]):
     def watch_instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, **options: Unpack[ReadOptions]) -> AsyncGenerator[list[Instance], None]:
         """The same, then again at each change. Waits out restarts of Consul."""
     async def changes(self, index: int | None=None, *, limit: int | None=None, newest: bool=False, wait: Duration=0, **options: Unpack[ChangeOptions]) -> Changes:
-        """What changed in keys, nodes, services and checks after `index`; without one, what the journal still has.
+        """What changed, and who changed it, after `index`; without one, what the journal still has.
 
         `newest` gives the last `limit` instead of the first; `wait` is how long to wait for one. Raises ChangesGone."""
     def watch_changes(self, index: int | None=None, **options: Unpack[ChangeOptions]) -> AsyncGenerator[Change, None]:
