@@ -72,7 +72,7 @@ class NameRules(Generic[NameT]):
 
     def names(self) -> list[NameT]:
         """Those of all rules, exact or prefix."""
-        return [*self._exact, *self._prefixes]
+        return list(self._exact) + self._prefixes
 
     def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
         """The levels of names as they are spelled, for names in UTF-8."""

@@ -244,8 +244,8 @@ def _change(row: Any, history: str) -> Change:
     was = row.get("Previous")
     if row["Kind"] == "kv":
         previous = Version(was["Index"], None, _value(was), was["Flags"]) if was else None
-        key = row["Key"], _value(row), row["Flags"], row["Session"], previous
-        return Change(*head, *key, previous_session=row.get("PreviousSession", ""), **every)
+        every["previous_session"] = row.get("PreviousSession", "")
+        return Change(*head, row["Key"], _value(row), row["Flags"], row["Session"], previous, **every)
     if "Type" in row:
         return Change(
             *head, type=row["Type"], name=row["Name"], id=row.get("ID", ""), entry=_entry(row), fields=tuple(fields),

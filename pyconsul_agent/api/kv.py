@@ -134,7 +134,7 @@ class KV(Group[M]):
         ChangesGone.
         """
         position: Query = {"index": str(unsigned("index", index)), "history": history}
-        asked = {"prefix": [prefix], "dry-run": dry_run, "cas": checked_index(cas)}
+        asked: Query = {"prefix": [prefix], "dry-run": dry_run, "cas": checked_index(cas)}
         return roll_back_tree({**position, **asked}, options)
 
     @operation

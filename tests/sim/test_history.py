@@ -17,11 +17,12 @@ ALL_VALUES = {"kv_prefixes": [""]}
 FOLDER = "/consul/data/raft/history"
 
 
-@pytest.mark.parametrize("seed", [2, 5])
+@pytest.mark.parametrize("seed", [2, 3, 5, 8])  # one of each ending
 def test_under_faults_a_reader_holds_the_state_or_was_told_410(seed):
     counts = journal_run.run_seed(seed)
     assert counts["changes"] > 50
     assert counts["gone"] >= counts["restores"]
+    assert counts["values"] > 0 and counts["forgotten"] > 0 and counts[journal_run.ending_of(seed)] == 1
 
 
 async def present(api):
@@ -283,7 +284,7 @@ def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
             indexes = []
             for _ in range(count):
                 if padded:
-                    await fill(api, f"pad/{len(indexes)}/", 64)
+                    await fill(api, f"pad/{len(indexes)}/", 128)
                 indexes.append(await present(api))
                 await api.ok("PUT /v1/kv/k", b"%d" % indexes[-1] * 2000)
                 await asyncio.sleep(1.5)

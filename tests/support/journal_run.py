@@ -2,51 +2,69 @@
 
     python -m tests.support.journal_run FIRST [LAST]
 
-Restores take writes back, which the checkers of `sim.run` forbid; so this is a run of its own.
+Restores take writes back, which the checkers of `sim.run` forbid; so this is a run of its own. It ends with one of
+`ENDINGS`, after which the indexes of before mean something else, or a server builds its journal from the whole log.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import errno
 import json
 import random
 import sys
 from collections import Counter
+from datetime import datetime
 from typing import Any
 
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.server.history.keeping import FOLDER
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, Node, Unmet
+from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.faults import FaultDriver, FaultOptions, schedule
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
 from pyconsul_agent.sim.world import World
-from tests.support.checkers.changes import Replica, States
+from tests.support.checkers.changes import Replica, Row, States, check_forgotten, check_refused
 
 FAULTS = (("kill", 4), ("power", 4), ("power_all", 2), ("stop", 1), ("isolate", 3), ("halves", 2), ("wall", 1))
 SPAN_S = 15.0
 CATCH_UP_S = 120.0
 STATUSES = ("passing", "warning", "critical")
+ENDINGS = ("backup", "new cluster", "recovery", "new server")
+SECRET = "a/0"
+"""The key that is forgotten now and then."""
+JOURNAL = f"{DATA_DIR}/{FOLDER}"
+
+
+def ending_of(seed: int) -> str:
+    """Seeds take them in turn."""
+    return ENDINGS[seed % len(ENDINGS)]
 
 
 class JournalRun:
     """The scenario of a seed. `counts` says how many changes were read and how often a reader was told 410."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, ending: str) -> None:
         self.counts: Counter[str] = Counter()
         self._world = world
         self._rng = rng = world.draw("journal")
         self._net = make_env(world, world.host("10.0.0.200")).net
         self._cluster = Cluster(world)
+        self._ending = ending
+        max_bytes, self._max_age_s = rng.choice((65536, 2**24)), rng.choice((8, 3600, 10**7))
         self._cluster.add_example(
             performance={"raft_multiplier": 1}, raft_snapshot_interval="1s",
             raft_snapshot_threshold=rng.choice((16384, 15, 40)), raft_trailing_logs=rng.choice((10240, 5)),
-            history={"kv_prefixes": [""], "max_bytes": rng.choice((65536, 2**24)), "max_age": rng.choice(("8s", "1h"))},
+            history={"kv_prefixes": [""], "max_bytes": max_bytes, "max_age": f"{self._max_age_s}s"},
         )  # fmt: skip
         self._states = States()
+        # The clocks of the fault "wall" make changes look older than all but the longest age.
+        self._keeps_all = max_bytes > 65536 and self._max_age_s > 3600
+        self._states.may_lack_values = lambda row: not self._keeps_all or row["Key"] == SECRET
         self._cluster.probes.applied.append(
             lambda node, entry, _: self._states.applied(entry.index, node.server.machine.store)
         )
@@ -61,6 +79,9 @@ class JournalRun:
         await together(self._faults_and_calm(), *readers, self._write_on())
         for node in self._cluster.servers:
             await self._audit(node)
+        self._cluster.probes.applied.clear()  # from here on an index may be used twice
+        await (self._add_server() if self._ending == "new server" else self._change_history())
+        self.counts[self._ending] += 1
         if self._cluster.complaints:
             raise Violation(f"an agent logged a defect: {self._cluster.complaints[0]}")
         await self._cluster.stop()
@@ -79,7 +100,7 @@ class JournalRun:
     async def _faults_and_calm(self) -> None:
         cluster, options = self._cluster, FaultOptions(span_s=SPAN_S, count=5, longest_s=4.0, kinds=FAULTS)
         driver = FaultDriver(cluster, schedule(options, cluster, self._rng))
-        await asyncio.gather(driver.run(), self._restore(), self._fail_disks())
+        await asyncio.gather(driver.run(), self._restore(), self._fail_disks(), self._remove_files(), self._forget())
         cluster.heal()
         await cluster.ready(CATCH_UP_S)
         await asyncio.sleep(2.0)
@@ -108,7 +129,100 @@ class JournalRun:
             await asyncio.sleep(self._rng.uniform(0, SPAN_S / 3))
             operation = self._rng.choice(("write", "fsync", "remove"))
             disk = self._rng.choice(self._cluster.servers).host.disk
-            disk.fail(operation, errno.EIO, prefix=f"{DATA_DIR}/{FOLDER}", count=self._rng.randint(1, 3))
+            disk.fail(operation, errno.EIO, prefix=JOURNAL, count=self._rng.randint(1, 3))
+
+    async def _remove_files(self) -> None:
+        """One file of a journal or all, whether its server runs or not."""
+        for _ in range(self._rng.randrange(3)):
+            await asyncio.sleep(self._rng.uniform(0, SPAN_S / 2))
+            disk = self._rng.choice(self._cluster.servers).host.disk
+            names = disk.children(JOURNAL) if disk.has_dir(JOURNAL) else []
+            for name in names if self._rng.random() < 0.5 else self._rng.sample(names, len(names[:1])):
+                self._keeps_all &= name not in ("floors", "prefixes")
+                with contextlib.suppress(OSError):  # one of `_fail_disks`
+                    SimFiles(disk).remove(f"{JOURNAL}/{name}")
+                    self.counts["removed"] += 1
+
+    async def _forget(self) -> None:
+        for _ in range(3):
+            await asyncio.sleep(self._rng.uniform(0, SPAN_S / 3))
+            await self._forget_once()
+
+    async def _forget_once(self) -> bool:
+        before = max((node.raft.applied_index for node in self._cluster.servers if node.running), default=0)
+        restores = len(self._cluster.restored)
+        answer = await self._ask("PUT", f"/v1/changes/forget?key={SECRET}")
+        if answer.status != 200 or json.loads(answer.body)["Pending"] or restores != len(self._cluster.restored):
+            return False
+        self._states.forgot(SECRET, before)
+        self.counts["forgotten"] += 1
+        return True
+
+    # --- endings ------------------------------------------------------------------------------------------------------
+
+    async def _surely(self, method: str, path: str, body: bytes = b"", node: Node | None = None) -> Answer:
+        for _ in range(int(CATCH_UP_S)):
+            if (answer := await self._ask(method, path, body, node or self._cluster.leader)).status in (200, 410):
+                return answer
+            await asyncio.sleep(1.0)
+        raise Unmet(f"{method} {path}: {answer}")
+
+    async def _write_keys(self, name: str, count: int) -> None:
+        for number in range(count):
+            await self._surely("PUT", f"/v1/kv/{name}/{number}", b"v")
+
+    async def _change_history(self) -> None:
+        """A reader has seen writes that are then lost; the new log grows beyond its index before it asks again."""
+        cluster = self._cluster
+        backup = (await self._surely("GET", "/v1/snapshot")).body
+        survivor = next(node for node in cluster.servers if not node.is_leader)
+        peers = [{"id": survivor.server._config.raft_server.id, "address": f"{survivor.ip}:8300"}]
+        await survivor.stop()
+        await self._write_keys("lost", 10)
+        seen = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
+        for node in cluster.nodes.values():
+            node.kill()
+        if self._ending == "recovery":
+            SimFiles(survivor.host.disk).write_atomic(f"{DATA_DIR}/raft/peers.json", json.dumps(peers).encode())
+            survivor.start()
+        else:
+            for node in cluster.nodes.values():
+                node.host.disk.wipe()
+                node.start()
+        leader = await cluster.ready(CATCH_UP_S)
+        if self._ending == "backup":
+            await self._surely("PUT", "/v1/snapshot", backup)
+        await self._write_keys("new", max(seen["Index"] - leader.raft.applied_index, 0) + 5)
+        position = f"/v1/changes?wait=1s&index={seen['Index']}"
+        for node in (node for node in cluster.nodes.values() if node.running):
+            for how in (
+                f"&history={seen['History']}",
+                f"&history={seen['History']}&stale",
+                *[""] * (self._ending == "backup"),
+            ):
+                answer = await self._surely("GET", position + how, node=node)
+                check_refused(answer.status, answer.body, f"after {self._ending}, {position}{how}")
+
+    async def _add_server(self) -> None:
+        """It replays the log, or gets a snapshot; it must know the position of a reader, and none of the values."""
+        cluster = self._cluster
+        await self._write_keys("before", 3)
+        seen = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
+        flags = {
+            **cluster.servers[1].flags,
+            "node_name": "server4",
+            "bind_addr": "10.0.0.14",
+            "client_addr": "10.0.0.14",
+        }
+        node = cluster.add("server4", "10.0.0.14", **flags)
+        node.start()
+        await cluster.until("server4 has caught up", lambda: node.running and node.raft.has_caught_up, CATCH_UP_S)
+        await asyncio.sleep(5.0)
+        page = json.loads((await self._surely("GET", "/v1/changes?stale&values&limit=10000", node=node)).body)
+        check_forgotten(page["Changes"], lambda row: row["Index"] <= seen["Index"])
+        present = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
+        if page["History"] != present["History"]:
+            raise Violation(f"I17 a position means the same on every server: {page['History']}, {present['History']}")
 
     # --- writers and readers ------------------------------------------------------------------------------------------
 
@@ -158,24 +272,38 @@ class JournalRun:
         replica = self._replicas[number] = await self._begin(0, prefix)
         while True:
             how = f"{self._rng.choice(('', '&stale'))}&limit={self._rng.choice((1, 3, 100))}&prefix={prefix}"
+            how += f"&history={replica.history}" if number else ""  # the first is a reader of before there was one
+            forgotten = self._states.forgotten()
             answer = await self._ask("GET", f"/v1/changes?values&wait=2s&index={replica.index}{how}")
             if answer.status == 410:
                 self.counts["gone"] += 1
                 told = json.loads(answer.body)
                 if "future" in told["Reason"]:
                     raise Violation(f"I17 an index that a server gave is not in the future: {told}")
+                if "another history" in told["Reason"] and not self.counts["removed"] + len(self._cluster.restored):
+                    raise Violation(f"I17 a position that a server gave is of its history: {told}")
                 replica = self._replicas[number] = await self._begin(told["Index"], prefix)
             elif answer.status == 200:
                 replica.take(page := json.loads(answer.body))
+                self._check_values(page["Changes"], forgotten)
                 self.counts["changes"] += len(page["Changes"])
             await asyncio.sleep(self._rng.choice((0.05, 0.2, 0.2, 3.0 if number == 1 and self._writes else 0.1)))
 
+    def _check_values(self, rows: list[Row], forgotten: dict[str, int]) -> None:
+        check_forgotten(rows, lambda row: row["Index"] <= forgotten.get(row["Key"], 0))
+        self.counts["values"] += sum("Value" in row for row in rows)
+
     async def _audit(self, node: Node) -> None:
         """All that one server's journal vouches for."""
+        if not await self._forget_once():
+            raise Unmet("a calm cluster does not confirm that it forgets")
+        oldest_s = make_env(self._world, node.host).clock.wall_ns() / 1e9 - self._max_age_s
         whole = await self._ask("GET", "/v1/changes?stale&values&limit=10000", node=node)
         if whole.status != 200:
             raise Unmet(f"the journal of {node.name} cannot be read: {whole}")
         page = json.loads(whole.body)
+        self._check_values(page["Changes"], self._states.forgotten())
+        check_forgotten(page["Changes"], lambda row: datetime.fromisoformat(row["Time"]).timestamp() < oldest_s)
         first = self._states.first_from(page["Since"]["Index"])
         if first is not None and first <= page["Index"]:
             rows = [row for row in page["Changes"] if row["Index"] > first]
@@ -186,7 +314,7 @@ class JournalRun:
 def run_seed(seed: int) -> Counter[str]:
     """The counts of a seed. Raises Violation, Unmet or SimError."""
     with World(seed) as world:
-        run = JournalRun(world)
+        run = JournalRun(world, ending_of(seed))
         world.run(run.scenario())
         return run.counts
 

@@ -249,7 +249,7 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
         names = [f"\n  {printable(key)}" for key in plan.missing[:NAMES_SHOWN]]
         names += [f"\n  and {len(plan.missing) - NAMES_SHOWN} more"] * (len(plan.missing) > NAMES_SHOWN)
         return context.complain(f"Error! Nothing was written: {plan.reason}{''.join(names)}")
-    rows = [
+    rows: list[tuple[str, ...]] = [
         (step.action, printable(step.key), "" if step.value is None else preview(step.value)) for step in plan.steps
     ]
     rows += [("spare", printable(key), "(a session holds it)") for key in plan.locked]

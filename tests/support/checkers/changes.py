@@ -1,4 +1,5 @@
-"""I17: a reader that applies the journal's changes holds the servers' state, or was told 410.
+"""I17: a reader that applies the journal's changes holds the servers' state, or was told 410; it is shown no
+forgotten value.
 
 The truth is the state of the first server that applied each entry, read from its tables and not from any journal.
 """
@@ -7,7 +8,7 @@ from __future__ import annotations
 
 import base64
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -38,6 +39,9 @@ class States:
         self._indexes: list[int] = []
         self._states: dict[int, State] = {}
         self._rows: dict[int, Sequence[Row]] = {}
+        self._forgotten: dict[str, int] = {}
+        self.may_lack_values: Callable[[Row], bool] = lambda row: False
+        """Whether a row may come without its values, for age, budget or damage."""
 
     def applied(self, index: int, store: Store) -> None:
         """A server has applied the command at `index`."""
@@ -55,17 +59,38 @@ class States:
         indexes = self._indexes[bisect_right(self._indexes, after) : bisect_right(self._indexes, through)]
         return [(index, self._states[index]) for index in indexes]
 
+    def forgot(self, key: str, index: int) -> None:
+        """All servers have confirmed that they forget the values of `key` up to `index`."""
+        self._forgotten[key] = index
+
+    def forgotten(self) -> dict[str, int]:
+        """What was confirmed so far: a request that is sent now must not be shown it."""
+        return dict(self._forgotten)
+
     def told(self, index: int, rows: Sequence[Row]) -> None:
         """A reader was given all rows of a commit. Raises Violation."""
         if (before := self._rows.setdefault(index, rows)) != rows:
             raise Violation(f"I17 an index means the same on every server: {index} is {before} and {rows}")
 
 
+def check_forgotten(rows: Sequence[Row], forgotten: Callable[[Row], bool]) -> None:
+    """Raises Violation if a row that is `forgotten` has a value."""
+    for row in rows:
+        if row["Kind"] == "kv" and (row["HasValue"] or "Value" in row or "Previous" in row) and forgotten(row):
+            raise Violation(f"I17 no forgotten value is served: {row}")
+
+
+def check_refused(status: int, body: bytes, what: str) -> None:
+    """Raises Violation unless a position of another history was answered with 410."""
+    if status != 410:
+        raise Violation(f"I17 a position means one history: {what} got {status} {body[:200]!r}")
+
+
 class Replica:
     """A reader that begins with the state of the command at `index`; with `prefix`, of those keys alone."""
 
     def __init__(self, states: States, index: int, prefix: str = "") -> None:
-        self.index = index
+        self.index, self.history = index, ""
         self._states = states
         self._prefix = prefix
         self._state = self._part(states.between(index - 1, index)[0][1])
@@ -83,7 +108,7 @@ class Replica:
             raise Violation(f"I17 changes are in order: after {self.index} come {indexes}, up to {through}")
         commits = {index: list(rows) for index, rows in groupby(answer["Changes"], lambda row: row["Index"])}
         for index, state in self._states.between(self.index, through):
-            rows = commits.pop(index, [])
+            rows = [self._with_values(row, state) for row in commits.pop(index, [])]
             if not self._prefix:
                 self._states.told(index, rows)
             for row in rows:
@@ -93,7 +118,18 @@ class Replica:
                 raise Violation(f"I17 a reader holds the servers' state: at {index}, after {rows}, differ {differs}")
         if commits:
             raise Violation(f"I17 no change is repeated or invented: {commits} between {self.index} and {through}")
-        self.index = through
+        self.index, self.history = through, answer["History"]
+
+    def _with_values(self, row: Row, state: State) -> Row:
+        """A row that may lack its values gets the true ones, so that all else about it is still judged."""
+        if row["Kind"] != "kv" or row["HasValue"] or "Previous" in row or not self._states.may_lack_values(row):
+            return row
+        whole, name = dict(row), ("kv", row["Key"])
+        if row["Op"] == "set" and name in state:
+            whole |= {"HasValue": True, "Value": _text(state[name][3])}
+        if before := self._state.get(name):
+            whole["Previous"] = {"Index": before[0], "Flags": before[1], "Value": _text(before[3])}
+        return whole
 
     def _apply(self, row: Row) -> None:
         kind = row["Kind"]
@@ -110,6 +146,11 @@ class Replica:
 
 
 _NAMES = {"kv": ("Key",), "node": ("Node",), "service": ("Node", "ServiceID"), "check": ("Node", "CheckID")}
+
+
+def _text(value: object) -> str:
+    assert isinstance(value, bytes)
+    return base64.b64encode(value).decode()
 
 
 def _content(row: Row) -> tuple[object, ...]:
