@@ -90,7 +90,7 @@ def offered(
         History(
             core.history, store, raft, blocking, log, last_index=lambda: raft.last_index, settled=lambda: raft.settled,
             servers=lambda: _server_names(core), applied=lambda: raft.applied_index, prove=consistency.prove,
-            lists=config.acl is not None and config.acl.key_list_policy,
+            own_id=config.raft_server.id, lists=config.acl is not None and config.acl.key_list_policy,
         ),
         Sessions(
             store, raft, blocking, timers,

@@ -135,7 +135,7 @@ class Node:
     def _storage(self, env: Env) -> SimRaftStorage:
         disk = self.host.disk.store.setdefault("raft", RaftDisk())
         assert isinstance(disk, RaftDisk)
-        return SimRaftStorage(disk, blocking=env.blocking.worker("raft"))
+        return SimRaftStorage(disk, blocking=env.blocking.worker("raft"), wall_ns=env.clock.wall_ns)
 
     def _watch(self, agent: Agent) -> None:
         if not isinstance(agent.delegate, ServerNode):

@@ -1,8 +1,10 @@
 """The journal of changes: what it costs writers, and what one changed key of a large tree costs its readers.
 
-    scripts/bench changes [--keys 100000] [--readers 5000] [--tree-readers 10] [--rounds 5] [--seconds 2]
+    scripts/bench changes [--keys 100000] [--readers 5000] [--tree-readers 10] [--rows 1000000] [--rounds 5] [--seconds 2]
 
-Writes are those of `scripts/bench kv` on one server: with the journal, with values too, and without it. Then one key of
+Writes are those of `scripts/bench kv` on one server: with the journal, with values too, and without it; then
+the same with ACLs, where each write names its actor. A token that may read one key in 10,000 asks for its newest 100
+changes among ROWS; the time is the server's processor for a read, from files that it has just opened. Then one key of
 KEYS is written, while readers wait on a connection each: at /v1/changes, at its event stream, at `?recurse` (only
 TREE_READERS, since each gets the whole tree), and at a watch of etcd if there is one on the path. The time is from
 before the write until the last reader has all of its answer; the readers are this process, on the same processors.
@@ -43,27 +45,72 @@ from scripts.benches.watches import DIALS_AT_ONCE, allow_connections
 from tests.support.processes import AgentProcess
 from tests.support.programs import Missing
 
-RATE_GOAL, READERS_GOAL_S = 0.9, 1.0
+RATE_GOAL, READERS_GOAL_S, NARROW_GOAL_S = 0.9, 1.0, 0.020
+NARROW_ROWS, NARROW_READS = 100, 25
 SETTINGS = {OURS: "", "with values": 'kv_prefixes=[""]', "without": "enabled=false"}
 PREFIX = "tree/"
 LAST_KEY = f"{PREFIX}~changed"
 """The last of the tree, so that who has its value has the whole answer."""
 ANSWER_TIMEOUT_S = 120.0
 ETCD_PER_TXN = 128
+NARROW_RULES = 'key_prefix "team/" { policy = "read" }'
 
 
-def write_rates(make: Make, chosen: argparse.Namespace) -> bool:
+ROOT = "5a3e1c70-9d42-4b6e-8f15-2c7b0d9e4a61"
+ACLS = f'-hcl=acl{{enabled=true default_policy="deny" tokens{{initial_management="{ROOT}" default="{ROOT}"}}}}'
+
+
+def write_rates(make: Make, chosen: argparse.Namespace, *flags: str) -> bool:
     """Whether writes keep their rate."""
     with fleet(chosen) as agents:
-        servers = {label: agents.cluster(make, extra=[f"-hcl=history{{{text}}}"]) for label, text in SETTINGS.items()}
+        servers = {
+            label: agents.cluster(make, extra=[f"-hcl=history{{{text}}}", *flags]) for label, text in SETTINGS.items()
+        }
         result = alternate(
-            "kv put, 1 server",
+            f"kv put, 1 server{', ACLs' if flags else ''}",
             list(servers),
             chosen,
             lambda label, seconds: wrk(servers[label], "/", seconds, script=SCRIPT),
         )
     errors = sum(load.errors for loads in result.loads.values() for load in loads)
     return not errors and median(result.ratios("without", "rate")) >= RATE_GOAL
+
+
+def narrow_read_s(make: Make, chosen: argparse.Namespace) -> float:
+    """Processor seconds for the newest rows of a narrow token, which lie evenly among all others."""
+    with fleet(chosen) as agents:
+        (server,) = agents.cluster(make, extra=[ACLS, f"-hcl=history{{max_bytes={2**30}}}"])
+        until(lambda: server.tried("GET", "/v1/acl/token/self")[0] == 200, START_TIMEOUT_S, "ACLs are not ready")
+        server.put("/v1/acl/policy", json.dumps({"Name": "narrow", "Rules": NARROW_RULES}).encode())
+        secret = server.call("PUT", "/v1/acl/token", b'{"Policies": [{"Name": "narrow"}]}').json()["SecretID"]
+        between = max(chosen.rows // NARROW_ROWS, 1)
+        for part in range(NARROW_ROWS):
+            keys = [f"team/{part}", *(f"{PREFIX}{(part * between + n) % chosen.keys:07}" for n in range(between - 1))]
+            server.transact([{"KV": {"Verb": "set", "Key": key, "Value": _text(b"%d" % part)}} for key in keys])
+        server.request("GET", "/v1/snapshot")  # so that the start below replays nothing
+        server.stop()
+        server = agents.again(server)
+        until(lambda: server.tried("GET", "/v1/kv/team/0")[0] == 200, START_TIMEOUT_S, "the server is not back")
+        used = _at_rest(server)
+        for number in range(NARROW_READS):  # each is another question, so that no answer is reused
+            target = f"/v1/changes?newest&limit={NARROW_ROWS}&before={2**40 + number}"
+            rows = server.call("GET", target, headers={"X-Consul-Token": secret}).json()["Changes"]
+            if [row["Key"] for row in rows] != [f"team/{part}" for part in range(NARROW_ROWS)]:
+                raise RuntimeError(f"the narrow token was given {len(rows)} rows, not its {NARROW_ROWS}")
+        seconds = (server.cpu_s() - used) / NARROW_READS
+    print(
+        f"the newest {NARROW_ROWS} of {chosen.rows} rows for a narrow token: {seconds * 1e3:.1f} ms of processor time"
+    )
+    return seconds
+
+
+def _at_rest(server: Server) -> float:
+    """Its processor seconds, once they hardly grow."""
+    used = -1.0
+    while server.cpu_s() - used > 0.03:
+        used = server.cpu_s()
+        time.sleep(0.5)
+    return server.cpu_s()
 
 
 @dataclass(frozen=True)
@@ -208,12 +255,16 @@ def main(arguments: list[str]) -> int:
     options.add_argument("--keys", type=count, default=100_000)
     options.add_argument("--readers", type=count, default=5000)
     options.add_argument("--tree-readers", type=count, default=10)
+    options.add_argument("--rows", type=count, default=1_000_000)
     chosen = options.parse_args(arguments)
     need_wrk()
     allow_connections(2 * chosen.readers)
     rows = []
     with makes(chosen) as found:
         goals = {f"writes keep {RATE_GOAL:g} of their rate": write_rates(found[0], chosen)}
+        goals[f"with ACLs, writes keep {RATE_GOAL:g} of their rate"] = write_rates(found[0], chosen, ACLS)
+        is_cheap = narrow_read_s(found[0], chosen) < NARROW_GOAL_S
+        goals[f"a narrow token's newest rows take under {NARROW_GOAL_S * 1e3:g} ms"] = is_cheap
         for make in found:
             with fleet(chosen) as agents:
                 extra = [f"-hcl=limits{{http_max_conns_per_client={2 * chosen.readers + 200}}}"]

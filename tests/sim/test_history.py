@@ -6,87 +6,25 @@ import json
 
 import pytest
 
-from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.http import changes as handler
 from pyconsul_agent.server.history import blocks, journal, pages
-from pyconsul_agent.sim.cluster import HTTP_PORT
-from tests.support import journal_run
-from tests.support.acl_cluster import ROOT, rule, simulate
-
-ALL_VALUES = {"kv_prefixes": [""]}
-FOLDER = "/consul/data/raft/history"
-
-
-@pytest.mark.parametrize("seed", [2, 3, 5, 8])  # one of each ending
-def test_under_faults_a_reader_holds_the_state_or_was_told_410(seed):
-    counts = journal_run.run_seed(seed)
-    assert counts["changes"] > 50
-    assert counts["gone"] >= counts["restores"]
-    assert counts["values"] > 0 and counts["forgotten"] > 0 and counts[journal_run.ending_of(seed)] == 1
-
-
-async def present(api):
-    return (await api.ok("GET /v1/changes?newest&limit=1"))["Index"]
-
-
-async def changes(api, query="", **more):
-    return (await api.ok(f"GET /v1/changes?{query}", **more))["Changes"]
-
-
-async def gone(api, index):
-    status, text = await api.said(f"GET /v1/changes?index={index}&wait=1s")
-    assert status == 410, text
-    return json.loads(text)
+from tests.support.acl_cluster import rule, simulate
+from tests.support.journal_api import (
+    ALL_VALUES,
+    FOLDER,
+    Stream,
+    changes,
+    files_of,
+    fill,
+    gone,
+    instance,
+    present,
+    restart,
+)
 
 
 def told(rows):
     return [(row["Op"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row["Node"]) for row in rows]
-
-
-async def instance(api, node, service, status="passing", output="", id="i"):
-    check = {"CheckID": f"c-{id}", "ServiceID": id, "Status": status, "Output": output}
-    body = {"Node": node, "Address": "10.9.0.1", "Service": {"ID": id, "Service": service}, "Check": check}
-    await api.ok("PUT /v1/catalog/register", body)
-
-
-async def fill(api, prefix, count):
-    for start in range(0, count, 64):
-        keys = [f"{prefix}{number:05}" for number in range(start, min(start + 64, count))]
-        await api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": "dg=="}} for key in keys])
-
-
-async def again(site, api, *, power_loss=False, meanwhile=lambda: None, **flags):
-    node = api.node
-    if power_loss:
-        node.kill(power_loss=True)
-    else:
-        await node.stop()
-    meanwhile()
-    node.flags.update(flags)
-    node.start()
-    await site.cluster.ready()
-
-
-class Stream:
-    """An event stream, read as a browser does."""
-
-    @classmethod
-    async def open(cls, site, api, query, token=ROOT, resume=""):
-        self = cls()
-        self._reader, self.writer = await open_stream(site.env.net, api.node.ip, HTTP_PORT)
-        head = f"GET /v1/changes?{query} HTTP/1.0\r\nAccept: text/event-stream\r\nX-Consul-Token: {token}\r\n"
-        self.writer.write(f"{head}Last-Event-ID: {resume}\r\n\r\n".encode())
-        self.head = (await self._reader.readuntil(b"\r\n\r\n")).decode()
-        self.last_id = resume
-        return self
-
-    async def event(self):
-        while True:
-            lines = (await self._reader.readuntil(b"\n\n")).decode().split("\n")
-            fields = dict(line.split(": ", 1) for line in lines if line)
-            self.last_id = fields.get("id", self.last_id)
-            if "data" in fields:
-                return fields.get("event", "message"), json.loads(fields["data"])
 
 
 def test_rows_follow_from_what_a_commit_changed_and_readers_wait_for_their_own():
@@ -241,11 +179,6 @@ def test_a_stream_that_breaks_at_every_event_and_in_an_outage_misses_and_repeats
     simulate(scenario)
 
 
-def files_of(api):
-    disk = api.node.host.disk
-    return {name: disk.inode(f"{FOLDER}/{name}") for name in disk.children(FOLDER)} if disk.has_dir(FOLDER) else {}
-
-
 def test_a_restart_repeats_and_loses_nothing_and_values_go_with_their_prefix():
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
@@ -258,19 +191,19 @@ def test_a_restart_repeats_and_loses_nothing_and_values_go_with_their_prefix():
         await asyncio.sleep(2)
         await api.ok("PUT /v1/kv/app/a", "not in a file yet")
         before = await changes(api, "index=0&kind=kv&values")
-        await again(site, api, power_loss=True)
+        await restart(site, api, power_loss=True)
         assert await changes(api, "index=0&kind=kv&values") == before and len(before) == 8
-        await again(site, api, history={"kv_prefixes": ["app/"]})
+        await restart(site, api, history={"kv_prefixes": ["app/"]})
         rows = await changes(api, "index=0&kind=kv&values")
         assert [row["Key"] for row in rows if "Value" in row or "Previous" in row] == ["app/a"] * 3
         stored = b"".join(inode.data for inode in files_of(api).values())
         assert b"first of app/a" in stored and b"of secret" not in stored
-        await again(site, api, history={"enabled": False})
+        await restart(site, api, history={"enabled": False})
         assert files_of(api) == {}
         assert await gone(api, 1) == {"Index": 0, "Reason": "the server keeps no journal (history.enabled is false)"}
         await api.ok("PUT /v1/kv/unseen", "v")
         await api.ask("GET /v1/snapshot")
-        await again(site, api, history=ALL_VALUES)
+        await restart(site, api, history=ALL_VALUES)
         assert "not written up to the snapshot" in (await gone(api, rows[-1]["Index"]))["Reason"]
 
     simulate(scenario)
@@ -295,13 +228,14 @@ def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
         assert "max_bytes" in (await gone(api, indexes[0]))["Reason"]
 
         def flip():
-            inode = [inode for name, inode in files_of(api).items() if name.endswith(".v2") and len(inode.data) > 4000][
-                -2
+            segments = [
+                inode for name, inode in files_of(api).items() if name.endswith(".v2") and b"pad/" in inode.data
             ]
-            inode.data[3000] ^= 1
+            segments[-2].data[3000] ^= 1
 
-        await again(site, api, meanwhile=flip)
-        assert "damaged" in (await gone(api, indexes[-3]))["Reason"]
+        since = (await api.ok("GET /v1/changes?limit=1"))["Since"]["Index"]
+        await restart(site, api, meanwhile=flip)
+        assert "damaged" in (await gone(api, f"{since}&limit=10000"))["Reason"]
         (row,) = await changes(api, f"index={indexes[-1]}&kind=kv&values")
         assert base64.b64decode(row["Value"]) == b"%d" % indexes[-1] * 2000
 
@@ -310,7 +244,7 @@ def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
         assert len(await changes(api, f"index={indexes[0]}&kind=kv")) == 2
         await asyncio.sleep(5)
         await api.ask("GET /v1/snapshot")
-        await again(site, api)
+        await restart(site, api)
         assert len(await changes(api, f"index={indexes[0]}&kind=kv")) == 2
         assert sum("cannot be written" in line for line in site.log) == 1
 

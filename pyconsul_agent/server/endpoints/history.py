@@ -70,6 +70,7 @@ class History:
         settled: Callable[[], bool],
         servers: Callable[[], Mapping[str, str]],
         prove: Callable[[], Awaitable[None]],
+        own_id: str,
         lists: bool,
     ) -> None:
         journal = keeper.journal
@@ -84,6 +85,7 @@ class History:
         self._settled = settled
         self._servers = servers
         self._prove = prove
+        self._own_id = own_id
         self._lists = lists
 
     def endpoints(self) -> list[Endpoint]:
@@ -232,6 +234,8 @@ class History:
         return ForgetReply(index=index, pending=tuple(sorted(pending)))
 
     async def _confirms(self, server_id: str, asked: JournalHeadRequest) -> bool:
+        if server_id == self._own_id:
+            return (await self.head(asked)).has_erased
         try:
             async with timeout(CONFIRM_WAIT_S):
                 return (await self._ask(server_id, asked)).has_erased

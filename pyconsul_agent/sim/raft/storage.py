@@ -49,7 +49,9 @@ class RaftDisk:
 class SimRaftStorage:
     """`runtime.raft.storage.RaftStorage` on a RaftDisk."""
 
-    def __init__(self, disk: RaftDisk, *, blocking: Worker) -> None:
+    def __init__(self, disk: RaftDisk, *, blocking: Worker, wall_ns: Callable[[], int] | None = None) -> None:
+        """With `wall_ns`, the names of snapshots end with their time, as those of files do."""
+        self._wall_ns = wall_ns
         self._disk = disk
         self._blocking = blocking
         self._closed = False
@@ -142,7 +144,7 @@ class SimRaftStorage:
 
     def receive_snapshot(self, meta: SnapshotMeta) -> SimSink:
         """See RaftStorage."""
-        number = len(self._disk.snapshots)
+        number = len(self._disk.snapshots) if self._wall_ns is None else self._wall_ns() // 1_000_000
         while (name := f"{meta.term}-{meta.index}-{number}") in self._disk.snapshots:
             number += 1
         return SimSink(self._disk, replace(meta, id=name), self._blocking)

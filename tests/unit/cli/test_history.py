@@ -2,11 +2,12 @@
 
 import base64
 import json
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from pyconsul_agent import Agent as AsyncAgent
-from pyconsul_agent import ChangesGone, NotFound, RequestTimeout, Txn
+from pyconsul_agent import ChangesGone, LockConflict, NotFound, RequestTimeout, Txn
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.test_later import consul
 
@@ -126,3 +127,67 @@ async def test_a_version_from_before_the_journal_is_rolled_back_and_a_follower_i
         assert await client.kv.get("k") == "good"
         with pytest.raises(RequestTimeout):
             await anext(client.watch_changes(key="k", timeout=0.05))
+
+
+def test_a_tree_is_rolled_back_by_its_plan_and_a_held_lock_is_spared(agent):
+    kv = agent.kv
+    for key in ("a", "lock"):
+        kv.put(f"app/tree/{key}", "good")
+    good = kv.entry("app/tree/lock").index
+    kv.delete("app/tree/a")
+    kv.put("app/tree/b", "bad")
+    session = json.loads(agent.send("PUT", "/v1/session/create").body)["ID"]
+    agent.send("PUT", f"/v1/kv/app/tree/lock?acquire={session}", b"mine")
+    assert f"locked, session {session}" in run(agent, "history", "-prefix=app/tree/")[1]
+    assert run(agent, "history", "-prefix=app/tree/", "-op=delete")[1].split()[-2:] == ["app/tree/a", "deleted"]
+    with pytest.raises(LockConflict):
+        kv.rollback("app/tree/lock", good)
+    *lines, last = run(agent, "kv", "rollback", "-recurse", "-dry-run", "app/tree/", good)[1].splitlines()
+    assert [line.split()[:2] for line in lines] == [
+        ["create", "app/tree/a"], ["delete", "app/tree/b"], ["spare", "app/tree/lock"],
+    ]  # fmt: skip
+    (planned,) = (word for word in last.split() if word.startswith("-modify-index"))
+    kv.put("app/tree/b", "later")
+    code, _, err = run(agent, "kv", "rollback", "-recurse", planned, "app/tree/", good)
+    assert code == 1 and "written after the plan" in err and kv.get("app/tree/a") is None
+    assert run(agent, "kv", "rollback", "-dry-run", "app/tree/b", good)[0] == 1
+    assert kv.rollback_tree("app/tree/", good).done
+    assert [(each.key, each.text) for each in kv.entries("app/tree/")] == [
+        ("app/tree/a", "good"),
+        ("app/tree/lock", "mine"),
+    ]
+    assert kv.rollback_tree("", kv.entry("app/tree/a").index, dry_run=True).steps == ()
+    with pytest.raises(ChangesGone):
+        kv.rollback_tree("app/", 10**9)
+
+
+def test_a_forgotten_key_has_only_its_present_value(agent):
+    for value in ("leaked", "new"):
+        agent.kv.put("app/password", value)
+    assert run(agent, "kv", "forget", "app/password")[0] == 0
+    assert [version.value for version in agent.kv.history("app/password")] == [None, b"new"]
+
+
+def test_an_intention_of_the_old_api_is_rolled_back(agent):
+    body = {"SourceName": "checkout", "DestinationName": "tax", "Action": "allow"}
+    made = json.loads(agent.send("POST", "/v1/connect/intentions", json.dumps(body).encode()).body)["ID"]
+    agent.send("DELETE", f"/v1/connect/intentions/{made}")
+    allowed, deleted = agent.client.config.history("service-intentions", "tax")
+    entry = ("-kind=service-intentions", "-name=tax")
+    assert "deleted: Sources.checkout allow -> -" in run(agent, "history", "-name=tax")[1]
+    assert '+      "Action": "allow",' in run(agent, "config", "history", *entry)[1]
+    assert run(agent, "config", "rollback", *entry, allowed.index)[0] == 0
+    assert agent.client.config.get("service-intentions", "tax")["Sources"][0]["Action"] == "allow"
+    assert agent.client.config.rollback("service-intentions", "tax", deleted.index)
+    assert agent.client.config.get("service-intentions", "tax") is None
+    assert run(agent, "config", "rollback", *entry, 1)[0] == 1
+
+
+def test_history_selects_by_time_and_says_when_a_search_by_actor_is_not_complete(agent):
+    agent.kv.put("app/recent", "v")
+    assert "app/recent" in run(agent, "history", "-since=1h")[1]
+    assert run(agent, "history", "-until=1h")[1] == ""
+    assert "a duration as 2h" in run(agent, "history", "-since=noon")[2]
+    assert not agent.client.changes(since=datetime.now(UTC) + timedelta(hours=1))
+    _, out, err = run(agent, "history", "-actor=11111111-1111-4111-8111-111111111111")
+    assert out == "" and "Not complete" in err

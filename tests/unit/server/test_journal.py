@@ -3,10 +3,15 @@
 import asyncio
 import os
 import stat
+import tarfile
+from dataclasses import replace
+from pathlib import Path
 
+import msgpack
 import pytest
 
-from pyconsul_agent.acl.authorizer import MANAGE
+from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.rules import Rule, Rules
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.config import HistoryConfig
@@ -15,7 +20,7 @@ from pyconsul_agent.server.history import journal as module
 from pyconsul_agent.server.history.folder import Folder
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.pages import Page, Reader
-from pyconsul_agent.server.history.rows import KEYS_DELETED, Commit, deleted_version
+from pyconsul_agent.server.history.rows import KEY_SET, KEYS_DELETED, Commit, deleted_version
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.world import World
@@ -28,6 +33,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire.msgpack import encode
+from pyconsul_agent.wire.raft import one_piece
 
 NOW_NS = 1_800_000_000 * 10**9
 
@@ -47,10 +53,10 @@ async def soon(work):
 class Server:
     """Entry N sets the key `k<N>`; every other one with flags, which takes a transaction."""
 
-    def __init__(self, files, path="/history", max_bytes=2**24):
+    def __init__(self, files, path="/history", max_bytes=2**24, max_age_s=3600):
         self.index, self.log = 0, Lines()
         self.machine = StateMachine(Store(), lambda: 0.0)
-        config = HistoryConfig(max_age_s=3600, max_bytes=max_bytes, kv_prefixes=(b"",))
+        config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=(b"",))
         self.journal = Journal(
             config, Folder(files, path, soon), self.machine.store, self.log,
             applied=lambda: self.index, met_at=lambda: 0, wall_ns=lambda: NOW_NS,
@@ -65,18 +71,19 @@ class Server:
             self.journal.jumped(snapshot, at_start=True)
         return self
 
-    def write(self, count=1, value=b"v" * 300, at=GoTime(1_700_000_000)):  # noqa: B008 -- frozen
+    def write(self, count=1, value=b"v" * 300, at=GoTime(1_700_000_000), actor=""):  # noqa: B008 -- frozen
         for index in range(self.index + 1, self.index + count + 1):
             request = KVSRequest(op="set", dir_ent=DirEntry(key=b"k%d" % index, value=value, flags=index % 2))
             data = bytes([CommandType.KVS]) + encode(request)
-            self.machine.apply(LogEntry(index=index, term=1, type=EntryType.COMMAND, data=data, appended_at=at))
+            entry = LogEntry(index=index, term=1, type=EntryType.COMMAND, data=data, appended_at=at)
+            self.machine.apply(replace(entry, extensions=one_piece(actor)) if actor else entry)
             self.index = index
 
-    async def read(self, after=0, **more):
+    async def read(self, after=0, rights=MANAGE, **more):
         """None if changes are gone."""
         request = ChangesRequest(**{"limit": 10_000, **more})
         page, reader = (
-            Page(request, Selection(request, MANAGE, self.journal.values, 0, lists=False)),
+            Page(request, Selection(request, rights, self.journal.values, 0, lists=False)),
             Reader(self.journal),
         )
         if request.newest:
@@ -266,3 +273,68 @@ def test_a_write_that_is_torn_anywhere_does_not_count():
     first, second = written([], 0, 0), written([row, row], 10**6, 1)
     assert {len(blocks.decode(first + second[:end])) for end in range(0, len(second), 97)} == {1}
     assert len(blocks.decode(first + second + bytes(100))) == 3
+
+
+async def test_a_journal_of_the_first_format_opens_whole(tmp_path):
+    with tarfile.open(Path(__file__).parents[3] / "conformance/released/ae7287f/g.tar.gz") as archive:
+        files = {Path(each.name).name: archive.extractfile(each).read() for each in archive if "history/" in each.name}
+    (tmp_path / "history").mkdir()
+    for name, data in files.items():
+        (tmp_path / "history" / name).write_bytes(data)
+    (segment,) = (name for name in files if name.endswith(".v1"))
+    rows = [row for block in blocks.decode(files[segment]) for row in msgpack.unpackb(block.packed)]
+    wanted = [row[0] for row in rows for _ in (row[3] if row[2] == KEYS_DELETED else [1])]
+    values = [row[6] for row in rows if row[2] == KEY_SET and row[6] is not None]
+    for _ in range(2):  # without its index, and then with it beside a segment of today
+        server = await Server(RealFiles(), f"{tmp_path}/history", max_age_s=10**9).start()
+        found = await server.read(server.journal.since, values=True)
+        assert [change.index for change in found] == wanted and server.journal.since == int(segment[:20])
+        assert [change.value for change in found if change.has_value] == values != []
+        assert {change.actor for change in found} == {""}
+        await server.journal.stop()
+    assert (tmp_path / "history" / segment).read_bytes() == files[segment]
+    assert (tmp_path / "history" / f"{segment}.index").exists()
+
+
+def rights_of(*rules):
+    named = {kind: tuple(Rule(name, level, "") for each, name, level in rules if each == kind) for kind, _, _ in rules}
+    return Authorizer(Rules(named, {}), default_allow=False)
+
+
+@pytest.mark.parametrize(
+    ("rules", "asked", "indexes"),
+    [
+        ([("key", "k77", "read"), ("key_prefix", "k400", "read")], {}, [77, 400, *range(4000, 4010)]),
+        ([("key_prefix", "", "read"), ("key_prefix", "k", "deny"), ("key", "k5", "read")], {}, [5]),
+        ([("key_prefix", "", "read")], {"prefix": b"k333"}, [333, *range(3330, 3340)]),
+        ([("key_prefix", "", "read")], {"actor": "leader:members"}, []),
+        ([("key_prefix", "", "read")], {"since_ns": 1_700_000_000 * 10**9 + 10**10}, []),
+    ],
+)
+def test_a_narrow_read_unpacks_about_what_it_returns_also_after_its_indexes_were_lost(
+    rules, asked, indexes, monkeypatch
+):
+    monkeypatch.setattr(module, "SEGMENT_BYTES", 20_000)
+    unpacked, rows_of = [], blocks.Block.rows
+    monkeypatch.setattr(blocks.Block, "rows", lambda block: unpacked.append(block) or rows_of(block))
+
+    async def scenario(disk):
+        files = SimFiles(disk)
+        server = await Server(files).start()
+        for _ in range(20):
+            server.write(300, b"v", actor="a token")
+            await asyncio.sleep(2)
+        for spoil in (lambda path: None, files.remove, lambda path: files.write_atomic(path, files.read(path)[:-9])):
+            await server.journal.stop()
+            for name in files.list_dir("/history"):
+                if name.endswith(".index"):
+                    spoil(f"/history/{name}")
+            server = await Server(files).start(snapshot=6000)
+            assert await server.indexes(rights=rights_of(*rules), **asked) == indexes
+            await asyncio.sleep(300)
+            unpacked.clear()
+            assert await server.indexes(newest=True, rights=rights_of(*rules), **asked) == indexes
+            assert len(unpacked) <= 4  # of 200
+        await server.journal.stop()
+
+    simulated(scenario)

@@ -1,0 +1,228 @@
+"""Who changed what and why, the kinds `config` and `acl`, and selection by time, at whole agents in virtual time."""
+
+import asyncio
+import json
+
+from pyconsul_agent.structs.base import fill
+from pyconsul_agent.structs.raft import EntryType
+from tests.support.acl_cluster import ROOT, rule, simulate
+from tests.support.issuer import Issuer
+from tests.support.journal_api import ALL_KINDS, ALL_VALUES, changes, files_of, instance, present, restart
+
+WRITES_ALL = (
+    rule("key_prefix", "", "write") + rule("node_prefix", "", "write") + rule("session_prefix", "", "write")
+    + 'service_prefix "" { policy = "write" intentions = "write" }\nacl = "write"\n'
+)  # fmt: skip
+
+
+async def accessor_of(api, secret):
+    return (await api.ok("GET /v1/acl/token/self", token=secret))["AccessorID"]
+
+
+def subject(row):
+    return row["Kind"], row["Action"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row.get("Name")
+
+
+def test_everything_that_a_leaked_token_wrote_is_found_after_its_deletion_and_a_restart():
+    async def scenario(site):
+        server = await site.server(history=ALL_VALUES, connect={"enabled": True}, limits={"kv_max_value_size": 2**20})
+        client = await site.client(server)
+        leaked = await server.token(WRITES_ALL, Description="build machine")
+        accessor, entries = await accessor_of(server, leaked), []
+        site.cluster.probes.applied.append(lambda node, entry, _: entries.append(entry))
+
+        async def write(line, body=None, api=server):
+            await server.ok("PUT /v1/kv/of-others", line)
+            return await api.ok(line, body, token=leaked)
+
+        for number in range(4):  # from the third on by the shortcut for single keys
+            await write(f"PUT /v1/kv/plain/{number}", "v")
+        await write("PUT /v1/kv/forwarded", "v", client)
+        await write("PUT /v1/kv/in-pieces", "v" * 600_000)
+        await write("PUT /v1/txn", [{"KV": {"Verb": "delete", "Key": "plain/0"}}])
+        await write("PUT /v1/agent/service/register", {"Name": "backdoor"}, client)
+        await asyncio.sleep(2)
+        session = (await write("PUT /v1/session/create"))["ID"]
+        await write(f"PUT /v1/kv/lock?acquire={session}")
+        await write(f"PUT /v1/session/destroy/{session}")
+        await write("PUT /v1/connect/intentions/exact?source=backdoor&destination=db", {"Action": "allow"})
+        made = await write("PUT /v1/acl/token", {"Description": "second key"})
+        await server.revoke(leaked)
+        await server.ask("GET /v1/snapshot")
+        await restart(site, server)
+
+        found = await client.ok(f"GET /v1/changes?{ALL_KINDS}&actor={accessor}&values")
+        assert [subject(row) for row in found["Changes"]] == [
+            *(("kv", "create", key) for key in ("plain/0", "plain/1", "plain/2", "plain/3", "forwarded", "in-pieces")),
+            ("kv", "delete", "plain/0"), ("service", "create", "backdoor"), ("kv", "lock", "lock"),
+            ("kv", "release", "lock"), ("config", "create", "db"), ("acl", "create", "second key"),
+        ]  # fmt: skip
+        assert not found["Unattributed"] and found["Changes"][-3]["PreviousSession"] == session
+        assert [subject(row) for row in await changes(client, f"kind=acl&name={accessor}")] == [
+            ("acl", "create", "build machine"), ("acl", "delete", "build machine"),
+        ]  # fmt: skip
+        shown = json.dumps(await changes(server, f"{ALL_KINDS}&values")).encode()
+        kept = b"".join([shown, *(inode.data for inode in files_of(server).values())])
+        noted = b"".join(entry.extensions or b"" for entry in entries if entry.type == EntryType.COMMAND)
+        assert accessor.encode() in noted
+        assert not [secret for secret in (ROOT, leaked, made["SecretID"]) if secret.encode() in kept + noted]
+
+    simulate(scenario)
+
+
+def test_the_leaders_duties_are_named_and_tokens_are_shown_only_with_acl_read():
+    async def scenario(site):
+        api = await site.server()
+        session = (await api.ok("PUT /v1/session/create", {"TTL": "10s"}))["ID"]
+        await api.ok(f"PUT /v1/kv/lock?acquire={session}")
+        await asyncio.sleep(25)
+        root, reader = await accessor_of(api, ROOT), await api.token(rule("key_prefix", "", "read"))
+        assert [row["Actor"] for row in await changes(api, "key=lock")] == [root, "leader:session-timers"]
+        assert [row["Actor"] for row in await changes(api, "", token=reader)] == ["hidden", "leader:session-timers"]
+        assert {row["Actor"] for row in await changes(api, "kind=check")} == {"leader:members"}
+        assert (await changes(api, "kind=acl"))[0]["Actor"] == "leader:establish"
+        assert await changes(api, "kind=acl", token=reader) == []
+        assert (await api.said(f"GET /v1/changes?actor={root}", token=reader))[0] == 403
+
+    simulate(scenario)
+
+
+def test_a_search_by_actor_says_that_it_passed_over_changes_of_nobody_known():
+    async def scenario(site):
+        api = await site.server(acl={"enabled": False})
+        await api.ok("PUT /v1/kv/early", "v")
+        await restart(site, api, acl={"enabled": True, "tokens": {"initial_management": ROOT}})
+        index, root = await present(api), await accessor_of(api, ROOT)
+        await api.ok("PUT /v1/kv/late", "v")
+        found = await api.ok(f"GET /v1/changes?kind=kv&actor={root}")
+        assert [row["Key"] for row in found["Changes"]] == ["late"] and found["Unattributed"]
+        assert [(row["Key"], row["Actor"]) for row in await changes(api, "kind=kv&actor=unknown")] == [
+            ("early", "unknown")
+        ]
+        for narrower in (f"index={index}", "key=late"):
+            assert not (await api.ok(f"GET /v1/changes?kind=kv&actor={root}&{narrower}"))["Unattributed"]
+
+    simulate(scenario)
+
+
+def test_selectors_that_a_server_of_an_earlier_release_would_pass_over_are_refused():
+    async def scenario(site):
+        api = await site.server()
+        blocking = api.node.server._dispatcher._endpoints["History.Changes"]
+        run = blocking.run
+
+        async def as_before(request):
+            fill(reply := await run(request), knows_actors=False)
+            return reply
+
+        fill(blocking, run=as_before)
+        assert await changes(api, "kind=node") != []
+        for query in ("actor=unknown", "kind=acl", "op=delete", "since=2026-01-01T00:00:00Z"):
+            status, text = await api.said(f"GET /v1/changes?{query}")
+            assert status == 500 and "earlier release" in text
+        site.log.clear()
+
+    simulate(scenario)
+
+
+def test_a_registration_tells_its_changed_fields_and_a_check_its_output():
+    async def scenario(site):
+        api = await site.server()
+        await instance(api, "ext", "web", output="fine")
+        await instance(api, "ext", "web", "critical", "connection refused" + "x" * 2000)
+        service = {"ID": "i", "Service": "web", "Port": 8080, "Tags": ["v2"]}
+        await api.ok("PUT /v1/catalog/register", {"Node": "ext", "Address": "10.9.0.2", "Service": service})
+        node, updated = await changes(api, "node=ext&kind=node"), await changes(api, "node=ext&kind=service")
+        assert [row["Action"] for row in node] == ["create", "update"] and "Fields" not in node[0]
+        assert node[1]["Fields"] == [{"Name": "Address", "Old": "10.9.0.1", "New": "10.9.0.2"}]
+        assert updated[-1]["Fields"] == [
+            {"Name": "Tags", "Old": None, "New": ["v2"]},
+            {"Name": "Port", "Old": 0, "New": 8080},
+        ]
+        outputs = [row.get("Output") for row in await changes(api, "node=ext&kind=check")]
+        assert outputs[:2] == ["fine", ("connection refused" + "x" * 2000)[:1024]] and not any(outputs[2:])
+
+    simulate(scenario)
+
+
+def test_a_service_has_the_checks_of_the_nodes_that_it_ran_on_at_the_time():
+    async def scenario(site):
+        api = await site.server()
+
+        async def host(status):
+            check = {"CheckID": "disk", "Status": status}
+            await api.ok("PUT /v1/catalog/register", {"Node": "ext", "Address": "10.9.0.1", "Check": check})
+
+        await host("warning")
+        await instance(api, "ext", "web")
+        waiting = asyncio.ensure_future(changes(api, f"service=web&node-checks&index={await present(api)}"))
+        await asyncio.sleep(1)
+        await host("critical")
+        await api.ok("PUT /v1/catalog/deregister", {"Node": "ext", "ServiceID": "i"})
+        await host("passing")
+        assert [(row["CheckID"], row["Status"]) for row in await waiting] == [("disk", "critical")]
+        for query, statuses in (("&node-checks", ["critical"]), ("", [])):
+            rows = await changes(api, f"service=web{query}")
+            assert [row["Status"] for row in rows if row.get("CheckID") == "disk"] == statuses
+        blind = await api.token(rule("node_prefix", "", "read"))
+        assert await changes(api, "service=web&node-checks", token=blind) == []
+
+    simulate(scenario)
+
+
+def test_an_intention_tells_who_denied_it_and_its_earlier_version_is_restored():
+    async def scenario(site):
+        api = await site.server(connect={"enabled": True})
+        index, exact = await present(api), "/v1/connect/intentions/exact?source=checkout&destination=tax"
+        waiting = asyncio.ensure_future(changes(api, f"index={index}&kind=config"))
+        await asyncio.sleep(1)
+        for action in ("allow", "deny"):
+            await api.ok(f"PUT {exact}", {"Action": action})
+        assert (await waiting)[0]["Fields"] == [{"Name": "Sources.checkout", "Old": None, "New": "allow"}]
+        assert await changes(api, f"index={index}&wait=1s") == []
+        _, denied = await changes(api, "kind=config&type=service-intentions&name=tax&values")
+        assert denied["Fields"] == [{"Name": "Sources.checkout", "Old": "allow", "New": "deny"}]
+        assert denied["Entry"] == await api.ok("GET /v1/config/service-intentions/tax")
+        assert await api.ok(f"PUT /v1/config?cas={denied['Index']}", denied["Previous"]["Entry"]) is True
+        assert (await api.ok(f"GET {exact}"))["Action"] == "allow"
+        assert await changes(api, "kind=config", token=await api.token(rule("service", "web", "read"))) == []
+
+    simulate(scenario)
+
+
+def test_acl_rows_tell_rules_and_links_and_never_the_config_of_an_auth_method():
+    async def scenario(site):
+        api = await site.server()
+        token = await api.token(rule("key", "a", "read"))
+        await api.change(token, rule("key", "a", "write"))
+        policy, made, changed = (await changes(api, "kind=acl"))[-3:]
+        assert (policy["Type"], made["Type"]) == ("policy", "token")
+        assert made["Fields"] == [{"Name": "Policies", "Old": None, "New": [policy["Name"]]}]
+        assert changed["Fields"] == [
+            {"Name": "Rules", "Old": rule("key", "a", "read"), "New": rule("key", "a", "write")}
+        ]
+        config = {"JWTValidationPubKeys": [Issuer().public_key], "BoundIssuer": "private"}
+        await api.ok("PUT /v1/acl/auth-method", {"Name": "m", "Type": "jwt", "Config": config})
+        (method,) = await changes(api, "kind=acl&type=auth-method&values")
+        assert {"Name": "Config"} in method["Fields"] and "private" not in json.dumps(method)
+
+    simulate(scenario)
+
+
+def test_changes_are_selected_by_time_and_deleted_keys_are_found():
+    async def scenario(site):
+        api = await site.server()
+        for line in ("PUT /v1/kv/a", "PUT /v1/kv/b", "DELETE /v1/kv/a", "PUT /v1/kv/c"):
+            await api.ok(line, "v")
+            await asyncio.sleep(10)
+        for _ in range(2):  # from memory, then from files
+            rows = await changes(api, "kind=kv")
+            span = f"kind=kv&since={rows[1]['Time']}&until={rows[3]['Time']}"
+            assert await changes(api, span) == await changes(api, f"{span}&newest") == rows[1:3]
+            assert await changes(api, "kind=kv&op=delete") == [rows[2]]
+            await api.ask("GET /v1/snapshot")
+            await restart(site, api)
+        for query in ("since=yesterday", "op=remove", "actor=", "name=tax", "prefix=a&prefix=b", "kind=acl&service=a"):
+            assert (await api.said(f"GET /v1/changes?{query}"))[0] == 400, query
+
+    simulate(scenario)

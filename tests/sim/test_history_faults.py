@@ -1,0 +1,13 @@
+"""I17 under faults: seeds of `tests.support.journal_run`."""
+
+import pytest
+
+from tests.support import journal_run
+
+
+@pytest.mark.parametrize("seed", [2, 3, 5, 8])  # one of each ending
+def test_under_faults_a_reader_holds_the_state_or_was_told_410(seed):
+    counts = journal_run.run_seed(seed)
+    assert counts["changes"] > 50
+    assert counts["gone"] >= counts["restores"]
+    assert counts["values"] > 0 and counts["forgotten"] > 0 and counts[journal_run.ending_of(seed)] == 1

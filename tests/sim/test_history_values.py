@@ -1,0 +1,283 @@
+"""The journal's values and positions at whole agents in virtual time: rollback, forgetting, budgets, histories."""
+
+import asyncio
+import base64
+import json
+
+import pytest
+
+from pyconsul_agent.server.history import rollback
+from pyconsul_agent.server.history.pages import Reader
+from pyconsul_agent.sim.disk import SimFiles
+from tests.support.acl_cluster import rule, simulate
+from tests.support.journal_api import (
+    ALL_VALUES,
+    FOLDER,
+    Stream,
+    changes,
+    files_of,
+    fill,
+    gone,
+    instance,
+    present,
+    restart,
+)
+
+
+async def tree(api):
+    status, text = await api.said("GET /v1/kv/?recurse")
+    return {row["Key"]: (row["Value"], row["Flags"]) for row in (json.loads(text) if status == 200 else ())}
+
+
+async def roll_back(api, query, **more):
+    status, text = await api.said(f"PUT /v1/changes/rollback?{query}", **more)
+    return status, json.loads(text) if text.startswith("{") else text
+
+
+async def values(api, query):
+    rows = await changes(api, f"{query}&values")
+    found = [each["Value"] for row in rows for each in (row.get("Previous", {}), row) if "Value" in each]
+    return [base64.b64decode(each).decode() for each in found]
+
+
+def stored(api):
+    return b"".join(inode.data for inode in files_of(api).values())
+
+
+def test_a_tree_is_rolled_back_in_one_commit_above_the_limit_of_a_transaction_and_spares_held_locks():
+    async def scenario(site):
+        server = await site.server(history=ALL_VALUES)
+        api = await site.client(server)
+        await fill(api, "app/tree/", 1200)
+        for key in ("app/edited?flags=7", "app/lock", "app/back", "other"):
+            await api.ok(f"PUT /v1/kv/{key}", "good")
+        before, index = await tree(api), await present(api)
+        await api.ok("DELETE /v1/kv/app/tree/?recurse")
+        session = (await api.ok("PUT /v1/session/create"))["ID"]
+        for key in ("app/edited", "app/new", f"app/lock?acquire={session}", "app/back", "other", "app/passing"):
+            await api.ok(f"PUT /v1/kv/{key}", "bad")
+        await api.ok("PUT /v1/kv/app/back", "good")
+        await api.ok("DELETE /v1/kv/app/passing")
+        spoiled = await tree(api)
+        status, plan = await roll_back(api, f"prefix=app/&index={index}&dry-run&values")
+        assert (status, plan["Done"], plan["Locked"], len(plan["Steps"])) == (200, False, ["app/lock"], 1202)
+        assert plan["Steps"][:3] == [
+            {"Key": "app/edited", "Action": "update", "Flags": 7, "Value": "Z29vZA=="},
+            {"Key": "app/new", "Action": "delete"},
+            {"Key": "app/tree/00000", "Action": "create", "Flags": 0, "Value": "dg=="},
+        ]
+        assert await tree(api) == spoiled
+        assert (await roll_back(api, f"prefix=app/&index={index}&cas={plan['Index']}"))[1]["Done"]
+        assert await tree(api) == before | {key: spoiled[key] for key in ("app/lock", "other")}
+        assert len({row["Index"] for row in await changes(api, f"index={plan['Index']}&kind=kv")}) == 1
+
+    simulate(scenario)
+
+
+def test_a_rollback_that_cannot_be_whole_writes_nothing(monkeypatch):
+    async def scenario(site):
+        api = await site.server(history={"kv_prefixes": ["app/kept/"]})
+        for key in ("app/kept/a", "app/kept/b", "app/lost"):
+            await api.ok(f"PUT /v1/kv/{key}", "good")
+        index = await present(api)
+        for key in ("app/kept/a", "app/kept/b", "app/lost", "app/new"):
+            await api.ok(f"PUT /v1/kv/{key}", "bad")
+        spoiled, kept = await tree(api), f"prefix=app/kept/&index={index}"
+        status, plan = await roll_back(api, f"prefix=app/&index={index}")
+        assert (status, plan["Missing"]) == (409, ["app/lost"])
+        assert await roll_back(api, f"{kept}&cas={index + 1}") == (409, plan | {
+            "Reason": rollback.WRITTEN_SINCE, "Steps": [], "Missing": [],
+        })  # fmt: skip
+        for limit, reason in (("KEYS_MAX", rollback.TOO_MANY), ("BYTES_MAX", rollback.TOO_LARGE)):
+            with monkeypatch.context() as lower:
+                lower.setattr(rollback, limit, 1)
+                assert (await roll_back(api, kept))[1]["Reason"] == reason
+        narrow = await api.token(rule("key_prefix", "app/", "write") + rule("key", "app/kept/b", "read"))
+        assert (await roll_back(api, f"{kept}&dry-run", token=narrow))[0] == 403
+        for query in (f"index={index}", "prefix=app/", f"{kept}&dryrun", f"{kept}&cas=0", f"{kept}&prefix="):
+            assert (await roll_back(api, query))[0] == 400, query
+        for position in ("index=99999", f"index={index}&history=1.1.1"):
+            assert (await roll_back(api, f"prefix=app/kept/&{position}"))[0] == 410
+        assert await tree(api) == spoiled
+
+    simulate(scenario)
+
+
+def test_a_write_that_comes_while_a_rollback_is_planned_is_not_overwritten(monkeypatch):
+    async def scenario(site):
+        api = await site.server(history=ALL_VALUES)
+        index, forward = await present(api), Reader.forward
+        await fill(api, "app/", 2)
+
+        async def overtaken(*arguments):
+            await asyncio.sleep(1)
+            return await forward(*arguments)
+
+        monkeypatch.setattr(Reader, "forward", overtaken)
+        rolling = asyncio.ensure_future(roll_back(api, f"prefix=app/&index={index}"))
+        await asyncio.sleep(0.5)
+        await api.ok("PUT /v1/kv/app/00001", "later")
+        status, plan = await rolling
+        assert (status, plan["Reason"], len(await tree(api))) == (409, rollback.WRITTEN_SINCE, 2)
+
+    simulate(scenario)
+
+
+def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down():
+    async def scenario(site):
+        first = await site.server(history=ALL_VALUES)
+        others = [await site.agent(name, server=True, retry_join=[first.node.ip], history=ALL_VALUES) for name in "bc"]
+        await asyncio.sleep(20)
+        for key in ("password", "other"):
+            await first.ok(f"PUT /v1/kv/{key}", f"leaked {key}")
+            await first.ok(f"DELETE /v1/kv/{key}")
+        await first.ok("PUT /v1/kv/password", "new")
+        await asyncio.sleep(2)
+        assert all(b"leaked password" in stored(api) for api in (first, *others))
+        await others[1].node.stop()
+        reader = await first.token(rule("key", "password", "read"))
+        assert (await first.said("PUT /v1/changes/forget?key=password", token=reader))[0] == 403
+        assert (await others[0].ok("PUT /v1/changes/forget?key=password"))["Pending"] == ["c"]
+        assert b"leaked password" not in stored(first) + stored(others[0])
+        await first.ok("PUT /v1/kv/password", "newer")
+        others[1].node.start()
+        await asyncio.sleep(10)
+        await restart(site, others[0], power_loss=True)
+        await asyncio.sleep(10)
+        for api in (first, *others):
+            assert await values(api, "kind=kv&stale") == ["leaked other", "leaked other", "new", "newer"]
+            assert len(await changes(api, "key=password&stale")) == 4 and b"leaked password" not in stored(api)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("before", [{"kv_prefixes": []}, {"enabled": False}])
+def test_values_of_before_a_prefix_was_kept_are_not_taken_from_the_log(before):
+    async def scenario(site):
+        api = await site.server(history=before)
+        for value in ("first", "second"):
+            await api.ok("PUT /v1/kv/k", value)
+        api.node.kill(power_loss=True)  # so that the log is replayed into the journal
+        await restart(site, api, history=ALL_VALUES)
+        assert await values(api, "key=k") == [] and len(await changes(api, "key=k")) == 2
+        await api.ok("PUT /v1/kv/k", "third")
+        await asyncio.sleep(0.1)
+        await restart(site, api, power_loss=True)
+        assert await values(api, "key=k") == ["second", "third"] and b"first" not in stored(api)
+
+    simulate(scenario)
+
+
+def test_what_is_older_than_max_age_is_neither_served_nor_rebuilt():
+    async def scenario(site):
+        api = await site.server(history={**ALL_VALUES, "max_age": "160s"})
+        await api.ok("PUT /v1/kv/k", "leaked")
+        await api.ok("PUT /v1/kv/k", "new")
+        await api.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "web", "Meta": {"a": "leaked"}})
+        await asyncio.sleep(159)
+        assert await values(api, "key=k") == ["leaked", "leaked", "new"]
+        await asyncio.sleep(2)
+        rows = await changes(api, "kind=kv&kind=config&values")
+        assert [row["HasValue"] for row in rows] == [False] * 3 and not any("Previous" in row for row in rows)
+        await restart(site, api, meanwhile=lambda: SimFiles(api.node.host.disk).remove_tree(FOLDER))
+        await asyncio.sleep(2)
+        assert await changes(api, "kind=kv&kind=config") == [] and b"leaked" not in stored(api)
+        assert "max_age" in (await gone(api, rows[0]["Index"]))["Reason"]
+
+    simulate(scenario)
+
+
+def test_large_values_push_out_older_values_and_no_change_of_health():
+    async def scenario(site):
+        api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**17})
+        await instance(api, "ext", "web", "critical")
+        for number in range(40):
+            await api.ok("PUT /v1/kv/k", f"{number:02}" * 5000)
+            await asyncio.sleep(1.5)
+        assert [row["Status"] for row in await changes(api, "service=web&kind=check")] == ["critical"]
+        kept = [row["HasValue"] for row in await changes(api, "key=k")]
+        assert len(kept) == 40 and kept[-3:] == [True] * 3
+        assert 2**16 < api.node.server._core.history.journal.sizes[1] <= 2**17
+        assert b"00" * 5000 not in stored(api) and len(stored(api)) < 2**18
+
+    simulate(scenario)
+
+
+def test_a_journal_that_cannot_be_written_says_so_and_how_far_back_it_reaches():
+    async def scenario(site):
+        api = await site.server()
+        keeper = api.node.server._core.history
+
+        async def gauges():
+            await asyncio.sleep(25)
+            shown = (await api.ok("GET /v1/agent/metrics"))["Gauges"]
+            return {each["Name"].rpartition(".")[2]: each["Value"] for each in shown if ".history." in each["Name"]}
+
+        api.node.host.disk.fail("write", 28, prefix=FOLDER, count=1000)
+        await api.ok("PUT /v1/kv/k", "v")
+        assert (await gauges())["failing"] == 1 and "No space" in keeper.trouble
+        api.node.host.disk.clear_faults()
+        found = await gauges()
+        assert (found["failing"], keeper.trouble) == (0, "") and 30 < found["reach"] <= keeper.reach_s < 70
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("which", [".v2", ""])
+def test_a_file_that_is_removed_in_use_leaves_no_silent_gap(which):
+    async def scenario(site):
+        api = await site.server()
+        index = await present(api)
+        await api.ok("PUT /v1/kv/a", "v")
+        await asyncio.sleep(2)
+        for name in files_of(api):
+            if name.endswith(which):
+                SimFiles(api.node.host.disk).remove(f"{FOLDER}/{name}")
+        await api.ok("PUT /v1/kv/b", "v")
+        await asyncio.sleep(3)
+        await api.ask("GET /v1/snapshot")
+        await restart(site, api)
+        await gone(api, index)
+        assert [row["Key"] for row in await changes(api, f"index={index + 1}&kind=kv")] == ["b"]
+
+    simulate(scenario)
+
+
+def test_a_position_outlives_elections_and_restarts_and_not_its_cluster():
+    async def scenario(site):
+        api = await site.server()
+        stream = await Stream.open(site, api, f"index={await present(api)}&kind=kv&history")
+        await api.ok("PUT /v1/kv/a", "v")
+        await stream.event()
+        stream.writer.close()
+        seen = await api.ok("GET /v1/changes?kind=kv")
+        position = f"{seen['Index']}&history={seen['History']}"
+        await api.ask("GET /v1/snapshot")
+        await restart(site, api)
+        await api.ok("PUT /v1/kv/b", "v")
+        assert [row["Key"] for row in await changes(api, f"kind=kv&index={position}")] == ["b"]
+        await restart(site, api, meanwhile=api.node.host.disk.wipe)
+        for _ in range(seen["Index"]):
+            await api.ok("PUT /v1/kv/c", str(await present(api)))
+        refusal = await gone(api, position)
+        assert "another history" in refusal["Reason"]
+        assert await changes(api, f"kind=kv&wait=1s&index={refusal['Index']}&history={refusal['History']}") == []
+        stream = await Stream.open(site, api, "kind=kv&history", resume=stream.last_id)
+        stream.writer.close()
+        assert " 410 " in stream.head
+
+    simulate(scenario)
+
+
+def test_only_a_restore_of_another_log_skips_indexes():
+    async def scenario(site):
+        api = await site.server()
+        backup, index = (await api.ask("GET /v1/snapshot")).body, await present(api)
+        await asyncio.sleep(10)
+        await api.ok("PUT /v1/snapshot", backup)
+        assert await present(api) < index + 20
+        await restart(site, api, meanwhile=api.node.host.disk.wipe)
+        await api.ok("PUT /v1/snapshot", backup)
+        assert await present(api) > 10 * 100_000
+
+    simulate(scenario)
