@@ -1,6 +1,7 @@
 """The journal of changes: what it costs writers, and what one changed key of a large tree costs its readers.
 
-    scripts/bench changes [--keys 100000] [--readers 5000] [--tree-readers 10] [--rows 1000000] [--rounds 5] [--seconds 2]
+    scripts/bench changes [--keys 100000] [--readers 5000] [--tree-readers 10] [--rows 1000000] [--rounds 5]
+                          [--seconds 2]
 
 Writes are those of `scripts/bench kv` on one server: with the journal, with values too, and without it; then
 the same with ACLs, where each write names its actor. A token that may read one key in 10,000 asks for its newest 100

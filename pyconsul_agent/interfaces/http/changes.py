@@ -174,8 +174,9 @@ class Changes(ServerHandlers):
             reply = await read(self._caller, HISTORY_CHANGES, asked, error_headers=False)
         except UnknownMethod:
             reply = IndexedChanges(gone=NO_JOURNAL, disabled=True)
-        is_too_old = not (reply.gone or reply.knows_actors) and _needs_actors(asked)
-        if (reply.gone or is_too_old) and asked.allow_stale:
+        is_earlier = not (reply.gone or reply.knows_actors)
+        is_too_old = is_earlier and _needs_actors(asked)
+        if (reply.gone or is_too_old or (is_earlier and asked.history)) and asked.allow_stale:
             return await self._call(replace(asked, allow_stale=False, max_stale_duration=Duration(0)))
         if is_too_old:
             raise RPCError(EARLIER_SERVER)

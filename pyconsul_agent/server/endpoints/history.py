@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
@@ -20,6 +19,7 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.keeping import Keeper
 from pyconsul_agent.server.history.pages import Page, Reader
+from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.server.seams import Endpoint, Proposer
 from pyconsul_agent.state.store import Store
@@ -38,9 +38,6 @@ from pyconsul_agent.structs.history import (
     RollbackRequest,
 )
 from pyconsul_agent.structs.requests import TxnRequest
-
-if TYPE_CHECKING:
-    from pyconsul_agent.server.history.rollback import Plan
 
 DISABLED = "the server keeps no journal (history.enabled is false)"
 OTHER_HISTORY = "the position is of another history: the cluster was built anew or recovered, or its journal was lost"
@@ -167,8 +164,6 @@ class History:
 
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
         """Make a tree what it was, by one transaction that compares the index of each key."""
-        from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
-
         if self._parts is None:
             return RollbackReply(gone=DISABLED)
         journal, plan = self._parts[0], Plan()

@@ -290,24 +290,28 @@ class Folder:
         await self._do(partial(self._scrub, segment, None))
 
     def _scrub(self, segment: Segment, keeps: Keeps | None, only_with: Sequence[bytes] = (b"",)) -> None:
-        before = self._read_if_there(segment.name)
-        if before is None or not any(key in before for key in only_with):
-            segment.value_bytes *= before is not None
+        if (before := self._read_if_there(segment.name)) is None:
+            segment.value_bytes = 0
+            return
+        if not any(key in before for key in only_with):
             return
         try:
             data = blocks.scrubbed(before, keeps)
         except DecodeError:
             data = b""  # its first reader reports the damage
-        if data != before:
-            is_whole = len(before) == segment.size
-            self._indexes.pop(segment, None)
-            segment.index_bytes = 0
-            self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
-            self._files.write_atomic(self._file(segment), data)
-            index = self._indexes[segment] = index_of(data)
-            # An open segment that has lost bytes stays wrong in size, so that nothing is appended behind the gap.
-            is_whole = is_whole and index.lasts[-1:].tolist() >= [segment.through]
-            segment.size, segment.value_bytes = len(data) + (not is_whole), index.value_bytes
+        if data == before:
+            return
+        grows = isinstance(self._indexes.pop(segment, None), GrowingIndex)
+        segment.index_bytes = 0
+        self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
+        self._files.write_atomic(self._file(segment), data)
+        index = index_of(data)
+        segment.value_bytes = index.value_bytes
+        if not index.lasts or index.lasts[-1] < segment.through:
+            return  # its size stays wrong, so that nothing is appended behind the gap
+        self._indexes[segment], segment.size = index, len(data)
+        if not grows:
+            self._index(segment)
 
     # --- indexes and reading ------------------------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
+from pyconsul_agent.server.history import fields
 from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Tables, node_prefix
 from pyconsul_agent.state.table import Table, fold
@@ -51,7 +52,7 @@ KEY_BYTES = VERSION_BYTES = 48
 OUTPUT_CHARACTERS = 1024
 
 _TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
-_TABLES |= dict.fromkeys(("acl-tokens", "acl-policies", "acl-roles", "acl-binding-rules", "acl-auth-methods"), ACL)
+_TABLES |= dict.fromkeys(fields.ACL_TYPES, ACL)
 _FIRST_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
 _ALL_BUT_OUTPUT = attrgetter("status", "node", "name", "notes", "service_id", "service_tags", "definition")
 
@@ -143,10 +144,8 @@ class Commit:
             return
         action, changed = "create", b""
         if old is not None:
-            from pyconsul_agent.server.history.fields import of_registration
-
             action = "update"
-            changed = of_registration(old.service, new.service) if form == SERVICE else of_registration(old, new)
+            changed = fields.of_registration(*((old.service, new.service) if form == SERVICE else (old, new)))
         status = new.status if form == CHECK else ""
         previous = old.status if form == CHECK and old is not None else ""
         output = new.output[:OUTPUT_CHARACTERS] if status != previous else ""
@@ -168,8 +167,6 @@ class Commit:
 
     def _named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
         """A config entry or an ACL object."""
-        from pyconsul_agent.server.history import fields
-
         if old is None and new is None:
             return
         action, present = "create" if old is None else "delete" if new is None else "update", new or old

@@ -11,6 +11,7 @@ from pyconsul_agent.acl.authorizer import Authorizer, NameRules
 from pyconsul_agent.acl.rules import LIST, READ
 from pyconsul_agent.acl.visible import reads_config_entry
 from pyconsul_agent.server.history import lookup
+from pyconsul_agent.server.history.fields import ACL_TYPES
 from pyconsul_agent.server.history.lookup import Condition, Wanted, beginning, exactly
 from pyconsul_agent.server.history.marks import KeptValues
 from pyconsul_agent.server.history.rows import (
@@ -37,7 +38,6 @@ from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesReque
 RANGES_MAX = 256
 """A token with rules for more is looked up as if it could read all that lies between them."""
 _KINDS = {form: kind for kind, form in FORMS.items()}
-_ACL_TABLES = ("acl-tokens", "acl-policies", "acl-roles", "acl-binding-rules", "acl-auth-methods")
 
 
 class Selection:
@@ -92,7 +92,7 @@ class Selection:
                 watch.lookup(table, index, self._service)
             elif self.forms & form:
                 watch.prefix(table, node_prefix(request.node) if request.node else b"")
-        for table in ("config-entries",) * bool(self.forms & CONFIG) + _ACL_TABLES * bool(self.forms & ACL):
+        for table in ("config-entries",) * bool(self.forms & CONFIG) + (*ACL_TYPES,) * bool(self.forms & ACL):
             watch.prefix(table, b"")
         return watch
 
