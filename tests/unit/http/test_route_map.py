@@ -4,7 +4,7 @@ import importlib.machinery
 import importlib.util
 from pathlib import Path
 
-OURS = {"/v1/status/diagnosis", "/v1/changes"}
+OURS = {"/v1/status/diagnosis", "/v1/changes", "/v1/changes/forget", "/v1/changes/rollback"}
 OURS |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
