@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.raft import EntryType
 from tests.support.acl_cluster import ROOT, rule, simulate
@@ -35,8 +37,12 @@ def test_everything_that_a_leaked_token_wrote_is_found_after_its_deletion_and_a_
             await server.ok("PUT /v1/kv/of-others", line)
             return await api.ok(line, body, token=leaked)
 
-        for number in range(4):  # from the third on by the shortcut for single keys
-            await write(f"PUT /v1/kv/plain/{number}", "v")
+        reader, writer = await open_stream(site.env.net, server.node.ip, HTTP_PORT)
+        for number in range(4):  # on one connection, the later ones take the shortcut for single keys
+            head = f"PUT /v1/kv/plain/{number} HTTP/1.1\r\nHost: h\r\nX-Consul-Token: {leaked}\r\nContent-Length: 1"
+            writer.write(f"{head}\r\n\r\nv".encode())
+            await reader.readuntil(b"true")
+        writer.close()
         await write("PUT /v1/kv/forwarded", "v", client)
         await write("PUT /v1/kv/in-pieces", "v" * 600_000)
         await write("PUT /v1/txn", [{"KV": {"Verb": "delete", "Key": "plain/0"}}])

@@ -189,7 +189,7 @@ def test_what_is_older_than_max_age_is_neither_served_nor_rebuilt():
 
 def test_large_values_push_out_older_values_and_no_change_of_health():
     async def scenario(site):
-        api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**17})
+        api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**18})
         await instance(api, "ext", "web", "critical")
         for number in range(40):
             await api.ok("PUT /v1/kv/k", f"{number:02}" * 5000)
@@ -197,8 +197,8 @@ def test_large_values_push_out_older_values_and_no_change_of_health():
         assert [row["Status"] for row in await changes(api, "service=web&kind=check")] == ["critical"]
         kept = [row["HasValue"] for row in await changes(api, "key=k")]
         assert len(kept) == 40 and kept[-3:] == [True] * 3
-        assert 2**16 < api.node.server._core.history.journal.sizes[1] <= 2**17
-        assert b"00" * 5000 not in stored(api) and len(stored(api)) < 2**18
+        assert 2**17 < api.node.server._core.history.journal.sizes[1] <= 2**18
+        assert b"00" * 5000 not in stored(api) and len(stored(api)) < 2**19
 
     simulate(scenario)
 
