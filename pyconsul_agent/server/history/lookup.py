@@ -61,9 +61,10 @@ def moment(time_ns: int) -> bytes:
 def subjects_of(rows: Sequence[Row]) -> set[bytes]:
     """All that these rows are about."""
     found = {KEY + row[3] for row in rows if row[2] == KEY_SET}
-    for form, time, actor in {(row[2], row[1] >> TIME_BITS, row[-1]) for row in rows}:
-        found.update((FORM + bytes((form,)), moment(time << TIME_BITS), ACTOR + raw(actor)))
-    for row in [row for row in rows if row[2] != KEY_SET]:
+    forms, times = {row[2] for row in rows}, {row[1] >> TIME_BITS for row in rows}
+    found.update([FORM + bytes((form,)) for form in forms], [moment(time << TIME_BITS) for time in times])
+    found.update([ACTOR + raw(actor) for actor in {row[-1] for row in rows}])
+    for row in () if forms == {KEY_SET} else [row for row in rows if row[2] != KEY_SET]:
         if row[2] == KEYS_DELETED:
             found.update(KEY + key for key in row[3])
         elif row[2] & CATALOG:
