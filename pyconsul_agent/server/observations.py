@@ -40,7 +40,7 @@ class ServerObserver:
         """As of now; what the state tells, as of the last scan."""
         core = self._core
         await self._scan()
-        leads, journal = core.raft.is_leader, core.history.journal
+        leads = core.raft.is_leader
         return ServerObservations(
             leads=leads,
             judged=tuple(
@@ -49,7 +49,7 @@ class ServerObserver:
             ),
             expected_servers=core.config.expect,
             divergence=self._diverging,
-            journal_fails=journal is not None and journal.is_failing,
+            journal_fails=bool(core.history.trouble),
             lacks_connect_ca=leads and core.config.connect_enabled and not len(core.store.tables.ca_roots),
             lifetimes=self._lifetimes,
             unattended=self._unattended,

@@ -1,6 +1,5 @@
 """One seed of the journal of changes: writers of every kind, readers at every agent, faults, restores and compaction.
 
-    python -m tests.support.journal_run FIRST [LAST]
 
 Restores take writes back, which the checkers of `sim.run` forbid; so this is a run of its own. It ends with one of
 `ENDINGS`, after which the indexes of before mean something else, or a server builds its journal from the whole log.
@@ -14,7 +13,6 @@ import contextlib
 import errno
 import json
 import random
-import sys
 from collections import Counter
 from datetime import datetime
 from typing import Any
@@ -317,10 +315,3 @@ def run_seed(seed: int) -> Counter[str]:
         run = JournalRun(world, ending_of(seed))
         world.run(run.scenario())
         return run.counts
-
-
-if __name__ == "__main__":
-    for each in range(int(sys.argv[1]), int(sys.argv[-1]) + 1):
-        sys.stdout.write(f"seed {each}: ")
-        sys.stdout.flush()
-        sys.stdout.write(f"ok {dict(sorted(run_seed(each).items()))}\n")

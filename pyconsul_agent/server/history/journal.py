@@ -252,11 +252,6 @@ class Journal:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     @property
-    def is_failing(self) -> bool:
-        """Whether the last write failed."""
-        return self._failing
-
-    @property
     def head(self) -> int:
         """The index up to which the journal is complete."""
         return max(self.applied(), self._known)
