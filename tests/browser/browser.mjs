@@ -215,7 +215,8 @@ export async function save(page) {
 
 /** An answer of the summary of health, for tests that give their own. */
 export function summaryOf(Services) {
-  return { Services, Failing: [], NodeChecks: [], SeesAllServices: true, SeesAllNodes: true };
+  const rights = { SeesAllServices: true, SeesAllNodes: true, Writes: ["key"], AllowsByDefault: true };
+  return { Services, Failing: [], NodeChecks: [], ...rights };
 }
 
 /** Registers on a node that has no agent. */

@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.rules import WRITE
+from pyconsul_agent.structs.catalog import NodeService, Upstream
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
 from pyconsul_agent.structs.slices import Steps, mapped
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -72,7 +74,7 @@ class _Catalog:
         own.alone = own.alone or place not in self._places
         self._sidecar_checks.setdefault(place, []).extend(check for check in failing if check.service_id)
         self.services.get(own.destination, own).upstreams.update(
-            (each.destination_name, each.datacenter, each.destination_type or "service")
+            (each.destination_name, each.datacenter, _type_of(each))
             for each in proxy.upstreams or ()
             if each.destination_name != "*"
         )
@@ -94,6 +96,18 @@ def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
     yield from mapped(catalog.instances, catalog.judge)
     services = yield from mapped(sorted(catalog.services), lambda name: _row(name, catalog.services[name]))
     return Ordered(Services=services, Failing=catalog.failing)
+
+
+def _type_of(upstream: Upstream) -> str:
+    """A service of a peer is not in this catalog, whatever its name."""
+    return "peer" if upstream.destination_peer else upstream.destination_type or "service"
+
+
+def writable(rights: Authorizer) -> list[str]:
+    """The resources of which a token may write at least one name."""
+    named = {"intention": rights.intentions, "key": rights.keys, "query": rights.queries, "service": rights.services}
+    found = [resource for resource, rules in named.items() if rules.highest >= WRITE]
+    return [*found, "mesh"] if rights.mesh_write() else found
 
 
 def _row(name: str, service: _Service) -> Ordered:

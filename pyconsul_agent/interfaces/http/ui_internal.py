@@ -108,7 +108,7 @@ class InternalUI(ServerHandlers):
 
     async def health_summary(self, request: Request) -> Response:
         """Every service with its failing instances, the failing checks of nodes, and whether the token sees all."""
-        from pyconsul_agent.interfaces.http.ui_health import check_json, service_health
+        from pyconsul_agent.interfaces.http.ui_health import check_json, service_health, writable
 
         fields = self._fields(request)
         fields["filter"] = ""
@@ -121,10 +121,13 @@ class InternalUI(ServerHandlers):
             found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
             node_checks += await paced(mapped(found.health_checks or (), check_json))
         shown = await paced(service_health(reply.nodes or ()))
+        policy = self._defaults.intention_policy
         shown.update(
             NodeChecks=node_checks,
             SeesAllServices=request.rights.service_read_all(),
             SeesAllNodes=request.rights.node_read_all(),
+            Writes=writable(request.rights),
+            AllowsByDefault=policy == "allow" if policy else request.rights.default_allow,
         )
         return self._answer(shown, request, reply)
 

@@ -15,14 +15,15 @@ import { instanceHealth, needsAttention, tally, WORST_FIRST, worstOf } from "./h
  *   `own` are its failing checks and its sidecar's, `checks` also those of its node, the worst first
  * @typedef {{ name: string, kind: string, sidecarOf: string, tags: string[], nodes: string[], health: Health,
  *   tally: import("./health.js").Tally, failing: Failing[], upstreams: import("./types.js").Upstream[],
- *   text: string }} ServiceHealth
+ *   isTroubled: boolean, text: string }} ServiceHealth troubled: it fails by a check of its own, or has no usable instance
  */
 
 export const SUMMARY = "/v1/internal/ui/health-summary";
 
 export class Fleet {
   /** @param {HealthSummary} summary */
-  constructor({ Services, Failing, NodeChecks, SeesAllServices, SeesAllNodes }) {
+  constructor({ Services, Failing, NodeChecks, SeesAllServices, SeesAllNodes, AllowsByDefault }) {
+    this.allowsByDefault = AllowsByDefault;
     this.seesAllServices = SeesAllServices;
     this.seesAllNodes = SeesAllNodes;
     this.seesAll = SeesAllServices && SeesAllNodes;
@@ -35,7 +36,7 @@ export class Fleet {
     this.byName = new Map(this.all.map((service) => [service.name, service]));
     /** Without sidecars, which count for their services. */
     this.services = this.all.filter((service) => !service.sidecarOf);
-    this.troubled = this.services.filter((service) => needsAttention(service.health)).sort(byHealth);
+    this.troubled = this.services.filter((service) => service.isTroubled).sort(byHealth);
     this.troubledNodes = [...this.nodeChecks.values()].filter((checks) =>
       needsAttention(instanceHealth(checks)),
     ).length;
@@ -56,7 +57,7 @@ export class Fleet {
     }
     const found = [...reached].flatMap(([other, through]) => {
       const service = this.byName.get(other);
-      return service && needsAttention(service.health) ? [{ service, through }] : [];
+      return service?.isTroubled ? [{ service, through }] : [];
     });
     return found.sort(
       (one, other) => WORST_FIRST.indexOf(one.service.health) - WORST_FIRST.indexOf(other.service.health),
@@ -88,7 +89,15 @@ export function withSidecar(fleet, node, { ID }, checks) {
 
 /** @type {WeakMap<HealthSummary, Fleet>} */
 const made = new WeakMap();
-const UNKNOWN = new Fleet({ Services: [], Failing: [], NodeChecks: [], SeesAllServices: true, SeesAllNodes: true });
+const UNKNOWN = new Fleet({
+  Services: [],
+  Failing: [],
+  NodeChecks: [],
+  SeesAllServices: true,
+  SeesAllNodes: true,
+  Writes: [],
+  AllowsByDefault: true,
+});
 
 /**
  * An empty one while there is no answer.
@@ -117,6 +126,7 @@ function serviceOf({ Name, Kind = "", SidecarOf = "", Tags = [], Upstreams = [],
     .sort((one, other) => WORST_FIRST.indexOf(one.health) - WORST_FIRST.indexOf(other.health));
   const counted = tally(failing.map((instance) => instance.health));
   counted.passing += Instances - failing.length;
+  const isDown = counted.critical > 0 && counted.passing + counted.warning === 0;
   return {
     name: Name,
     kind: Kind,
@@ -126,6 +136,7 @@ function serviceOf({ Name, Kind = "", SidecarOf = "", Tags = [], Upstreams = [],
     tally: counted,
     health: worstOf(counted),
     failing,
+    isTroubled: isDown || failing.some((instance) => needsAttention(instance.health) && instance.own.length > 0),
     upstreams: Upstreams,
     text: [Name, ...Tags, ...Nodes].join(" ").toLowerCase(),
   };

@@ -1,6 +1,7 @@
 /** What the servers' journal of changes tells: since when a check is as it is, and what happened before. */
 
 import { healthOf } from "./health.js";
+import { sentence } from "./words.js";
 
 /**
  * @typedef {import("./types.js").Change} Change
@@ -54,6 +55,8 @@ export class Journal {
   #page;
   #recent;
   #own;
+  /** @type {import("../core/live.js").Live | undefined} */
+  #registrations;
 
   /**
    * @param {import("../core/page.js").Page} page
@@ -67,7 +70,9 @@ export class Journal {
     let known = moves.data;
     page.onStop(
       moves.listen(() => {
-        if (known) for (const source of [this.#recent, this.#own, ...this.#ofNodes.values()]) source?.hurry();
+        if (known)
+          for (const source of [this.#recent, this.#own, this.#registrations, ...this.#ofNodes.values()])
+            source?.hurry();
         known = moves.data;
       }),
     );
@@ -85,6 +90,16 @@ export class Journal {
     return rowsOf(this.#own);
   }
 
+  /** The latest changes of all service instances. */
+  get registrations() {
+    return rowsOf((this.#registrations ??= this.#watch("kind=service")));
+  }
+
+  /** Whether a question has had no answer yet, not even a refusal. */
+  get isLoading() {
+    return [this.#recent, this.#own, this.#registrations, ...this.#ofNodes.values()].some((each) => each?.isLoading);
+  }
+
   /** Why nothing is known; empty while the journal answers or is being asked. */
   get unknown() {
     return whyUnknown(this.#own ?? this.#recent) || whyUnknown(this.#recent);
@@ -93,7 +108,7 @@ export class Journal {
   /** @param {Check} check @returns {Since | null} null if nothing is known */
   since(check) {
     const id = idOf(check);
-    const rows = [this.own, this.recent].find((each) => each?.byCheck.has(id)) ?? this.#further(check.Node);
+    const rows = [this.own, this.recent].find((each) => each?.byCheck.has(id)) ?? this.ofNode(check.Node);
     if (!rows) return null;
     const changes = rows.byCheck.get(id) ?? [];
     const last = changes.at(-1);
@@ -121,8 +136,8 @@ export class Journal {
     return this.sinceFirst(checks.filter((check) => healthOf(check) === health));
   }
 
-  /** @param {string} node */
-  #further(node) {
+  /** An answer with the changes of a node's checks; its `from` says how far back. @param {string} node */
+  ofNode(node) {
     if (this.recent?.isCut && !this.#ofNodes.has(node) && this.#ofNodes.size < NODES_MAX)
       this.#ofNodes.set(node, this.#watch(`kind=check&node=${encodeURIComponent(node)}`));
     return rowsOf(this.#ofNodes.get(node)) ?? this.recent;
@@ -138,10 +153,7 @@ export class Journal {
 export function whyUnknown({ data, error }) {
   if (data || !error) return "";
   if (error.trouble === "denied") return "Your token may not read the journal of changes.";
-  const text = error.message.replace(/\.$/, "");
-  return error.trouble === "absent"
-    ? `${text.charAt(0).toUpperCase()}${text.slice(1)}.`
-    : `The journal does not answer: ${text}.`;
+  return sentence(error.trouble === "absent" ? error.message : `The journal does not answer: ${error.message}`);
 }
 
 /** @param {{ Node?: string, CheckID?: string }} check */

@@ -6,7 +6,7 @@
 import { url } from "../core/api.js";
 import { byHealth } from "./catalog.js";
 import { fleetOf, isLocal } from "./fleet.js";
-import { decidedBy } from "./intentions.js";
+import { decidedBy, isDeniedByDefault } from "./intentions.js";
 
 /**
  * @typedef {import("../core/live.js").Live} Live
@@ -37,7 +37,7 @@ export function watchMesh(page, name, summary, intentions) {
   function verdictOf(source, destination, row) {
     if (row) return row.Intention.HasPermissions ? "partly" : row.Intention.Allowed ? "allowed" : "denied";
     const found = decidedBy(source, destination, intentions.data ?? []);
-    if (!found) return "unknown";
+    if (!found) return isDeniedByDefault(fleetOf(summary), intentions) ? "denied" : "unknown";
     return found.Permissions?.length ? "partly" : found.Action === "deny" ? "denied" : "allowed";
   }
 
@@ -69,7 +69,8 @@ export function watchMesh(page, name, summary, intentions) {
       ...declared.map((each) => {
         const verdict = verdictOf(name, each.Name, undefined);
         if (isLocal(each)) return local(each.Name, verdict);
-        const note = each.Type === "service" ? `in ${each.Datacenter}` : "prepared query";
+        const note =
+          each.Type === "service" ? `in ${each.Datacenter}` : each.Type === "peer" ? "of a peer" : "prepared query";
         return {
           key: `${each.Name}\n${note}`,
           name: each.Name,

@@ -1,102 +1,147 @@
-/**
- * What needs somebody, by cause: a full disk is one line, which names the twelve services beside it. Only a service
- * that has no instance left gets a line of its own for a fault of its node.
- */
+/** The lines of what needs somebody: failing services and nodes, what is gone, denied or flapping. */
 
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { byHealth } from "../model/catalog.js";
-import { instanceHealth, inWords, total, WORST_FIRST } from "../model/health.js";
-import { number } from "../model/words.js";
+import { inWords, total } from "../model/health.js";
+import { hrefOf } from "../model/intentions.js";
+import { FLAPPING } from "../model/journal.js";
+import { count, duration, number } from "../model/words.js";
 import { checkLine, healthWord } from "../parts/check.js";
-import { sinceView } from "../parts/since.js";
+import { DENIED } from "../parts/mesh.js";
+import { flappingTag, sinceView, timeView } from "../parts/since.js";
 
 /**
  * @typedef {import("../model/fleet.js").Fleet} Fleet
- * @typedef {import("../model/fleet.js").ServiceHealth} ServiceHealth
  * @typedef {import("../model/journal.js").Journal} Journal
- * @typedef {import("../model/types.js").Check} Check
- * @typedef {import("../model/health.js").Health} Health
- * @typedef {{ name: string, health: Health, service?: ServiceHealth, checks: Check[] }} Cause a node, without `service`
+ * @typedef {import("../model/causes.js").Cause} Cause
  */
 
 const SHOWN_MAX = 20;
 const CHECKS_MAX = 2;
 const NAMES_MAX = 15;
 
-/** @param {Fleet} fleet @returns {Cause[]} the worst first */
-export function causes(fleet) {
-  const services = fleet.services
-    .filter(({ failing, tally }) => failing.some((each) => each.own.length) || (tally.critical && !tally.passing))
-    .sort(byHealth)
-    .map((service) => ({
-      name: service.name,
-      health: service.health,
-      service,
-      checks: service.failing.map((each) => each.checks[0]),
-    }));
-  const nodes = [...fleet.nodeChecks].map(([name, checks]) => ({ name, health: instanceHealth(checks), checks }));
-  return [...services, ...nodes].sort(
-    (one, other) => WORST_FIRST.indexOf(one.health) - WORST_FIRST.indexOf(other.health),
-  );
-}
-
-/** @param {Cause[]} all @param {Fleet} fleet @param {Journal} journal */
-export function attentionView(all, fleet, journal) {
-  if (!all.length)
-    return h(
-      "p",
-      { class: "calm" },
-      fleet.seesAll ? "Nothing. Every check passes." : "Nothing among what you may see.",
-    );
-  const rest = all.slice(SHOWN_MAX);
-  const more = (/** @type {string} */ section, /** @type {number} */ amount) =>
-    amount > 0 &&
-    h("p", null, h("a", { href: `${to(section)}?health=trouble` }, `and ${number(amount)} more in ${section}`));
+/** @param {Cause[]} all @param {Fleet} fleet @param {Journal} journal @param {{ shown: number, redraw: () => void }} state */
+export function attentionView(all, fleet, journal, state) {
+  const shown = state.shown + SHOWN_MAX;
   return [
     h(
       "ul",
       null,
-      all.slice(0, SHOWN_MAX).map((cause) => causeView(cause, fleet, journal)),
+      all
+        .slice(0, shown)
+        .map((cause) =>
+          h("li", { key: cause.key, class: `trouble ${cause.health}` }, causeView(cause, fleet, journal)),
+        ),
     ),
-    more("services", rest.filter((cause) => cause.service).length),
-    more("nodes", rest.filter((cause) => !cause.service).length),
+    all.length > shown &&
+      h(
+        "button",
+        { type: "button", onclick: () => ((state.shown = shown), state.redraw()) },
+        `Show more of the other ${number(all.length - shown)}`,
+      ),
   ];
 }
 
 /** @param {Cause} cause @param {Fleet} fleet @param {Journal} journal */
-function causeView({ name, health, service, checks }, fleet, journal) {
-  const href = service ? to("services", name, "instances") : to("nodes", name, "health-checks");
-  const shown = checks.slice(0, CHECKS_MAX);
+function causeView(cause, fleet, journal) {
+  if (cause.kind === "gone") return goneView(cause);
+  if (cause.kind === "denied") return deniedView(cause);
+  if (cause.kind === "flapping") return flappingView(cause);
+  const { name, health, checks } = cause;
+  const service = cause.kind === "service" ? cause.service : undefined;
   const isAll = service && service.tally.critical === total(service.tally);
-  return h(
-    "li",
-    { key: href, class: `trouble ${health}` },
+  const related = service
+    ? fleet
+        .failingUpstreams(name)
+        .map((each) => each.service)
+        .filter((each) => health !== "critical" || each.health === health)
+    : fleet.services.filter((each) => each.failing.some(({ node }) => node === name));
+  return [
     h(
       "div",
       null,
-      h("a", { href }, name),
+      h("a", { href: service ? to("services", name, "instances") : to("nodes", name, "health-checks") }, name),
       healthWord(health),
       h("span", { class: isAll ? "word critical" : "soft" }, service ? inWords(service.tally) : "node"),
       sinceView(journal.sinceFirst(checks.filter((check) => check.Status === checks[0].Status))),
     ),
-    shown.map((check, at) => checkLine(check, service?.failing[at])),
-    service
-      ? namesView(
-          "Depends on failing ",
-          fleet
-            .failingUpstreams(name)
-            .map((each) => each.service)
-            .filter((each) => health !== "critical" || each.health === health),
-        )
-      : namesView(
-          "Affects ",
-          fleet.services.filter((each) => each.failing.some(({ node }) => node === name)),
-        ),
-  );
+    checks.slice(0, CHECKS_MAX).map((check, at) => checkLine(check, service?.failing[at])),
+    namesView(
+      service ? "Depends on failing " : "Affects ",
+      related.map((each) => each.name),
+    ),
+  ];
 }
 
-/** @param {string} words @param {ServiceHealth[]} services */
+/** @param {import("../model/causes.js").Gone} cause */
+function goneView({ name, health, callers, removal }) {
+  return [
+    h(
+      "div",
+      null,
+      h("a", { href: to("services", name, "timeline") }, name),
+      h("span", { class: `word ${health}` }, removal ? "gone" : "no instances"),
+      sinceView(removal && { at: removal.at, isExact: true, isFlapping: false }),
+    ),
+    removal &&
+      h(
+        "p",
+        { class: "related" },
+        `Its last instance, ${removal.ServiceID} on ${removal.Node}, was removed${callers.length ? "" : " while it was critical"}.`,
+      ),
+    namesView("Upstream of ", callers),
+  ];
+}
+
+/** @param {import("../model/causes.js").Denied} cause */
+function deniedView({ source, destination, intention }) {
+  return [
+    h(
+      "div",
+      null,
+      h("span", null, serviceLink(source), " → ", serviceLink(destination)),
+      h("span", { class: "word critical" }, DENIED),
+    ),
+    h(
+      "p",
+      { class: "related" },
+      intention
+        ? [
+            h("a", { href: hrefOf(intention) }, "The intention"),
+            intention.Description ? ` says: ${intention.Description}` : " gives no reason.",
+          ]
+        : "No intention allows this upstream, and the default is to deny.",
+    ),
+  ];
+}
+
+/** @param {import("../model/causes.js").Flapping} cause */
+function flappingView({ name, changes }) {
+  const { ServiceID, Node, CheckID, at } = changes[changes.length - 1];
+  const lately = changes.filter((row) => row.PreviousStatus && at - row.at <= FLAPPING.withinMs);
+  return [
+    h(
+      "div",
+      null,
+      h("a", { href: ServiceID ? to("services", name, "timeline") : to("nodes", name, "health-checks") }, name),
+      flappingTag(),
+      h("span", { class: "soft" }, ServiceID ? "passes at the moment" : "node, passes at the moment"),
+      h("span", { class: "since" }, h("span", null, "last change ", timeView(at))),
+    ),
+    h(
+      "p",
+      { class: "related" },
+      `${CheckID} on ${Node}: ${count(lately.length, "change")} within ${duration(FLAPPING.withinMs / 1000)}`,
+    ),
+  ];
+}
+
+/** @param {string} name */
+function serviceLink(name) {
+  return h("a", { href: to("services", name, "instances") }, name);
+}
+
+/** @param {string} words @param {string[]} services */
 function namesView(words, services) {
   return (
     services.length > 0 &&
@@ -104,9 +149,7 @@ function namesView(words, services) {
       "p",
       { class: "related" },
       words,
-      services
-        .slice(0, NAMES_MAX)
-        .map(({ name }, at) => [at ? ", " : "", h("a", { href: to("services", name, "instances") }, name)]),
+      services.slice(0, NAMES_MAX).map((name, at) => [at ? ", " : "", serviceLink(name)]),
       services.length > NAMES_MAX && ` and ${number(services.length - NAMES_MAX)} more`,
     )
   );

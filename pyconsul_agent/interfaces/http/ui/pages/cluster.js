@@ -67,7 +67,7 @@ export function diagnosisView(diagnosis) {
  */
 export function serversView(servers, seen) {
   /** @type {Server[] | undefined} */
-  const known = servers.data?.Servers;
+  const known = servers.error ? undefined : servers.data?.Servers;
   const newest = Math.max(0, ...(known ?? []).map((server) => server.LastIndex));
   return h(
     "section",
@@ -182,7 +182,7 @@ export function certificateView(metrics) {
 /** @param {Live} members @param {boolean} seesAll */
 export function membersView(members, seesAll) {
   /** @type {Member[]} */
-  const all = members.data ?? [];
+  const all = members.error ? [] : (members.data ?? []);
   const groups = Object.entries(STATES)
     .map(([status, state]) => ({ state, members: all.filter((member) => member.Status === Number(status)) }))
     .filter((group) => group.members.length);
@@ -190,7 +190,10 @@ export function membersView(members, seesAll) {
     "section",
     { "aria-labelledby": "members" },
     h("h2", { id: "members" }, "Members"),
-    !seesAll && h("p", { class: "soft" }, all.length ? "Only those that you may see." : "Hidden: they need node:read."),
+    members.error && h("p", { class: "soft" }, `Not known. ${members.error.message}`),
+    !seesAll &&
+      !members.error &&
+      h("p", { class: "soft" }, all.length ? "Only those that you may see." : "Hidden: they need node:read."),
     h(
       "dl",
       { class: "facts tight" },

@@ -3,7 +3,7 @@
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth } from "../model/catalog.js";
-import { inWords, tally } from "../model/health.js";
+import { inWords, needsAttention, tally } from "../model/health.js";
 import { count } from "../model/words.js";
 import { healthColumns } from "../parts/health-columns.js";
 
@@ -16,7 +16,9 @@ const SERVICES_MAX = 72;
  * @param {ServiceHealth[]} all
  */
 export function fleetMap(all) {
-  const sorted = [...all].sort(byHealth);
+  const sorted = all.toSorted(
+    (one, other) => Number(other.isTroubled) - Number(one.isTroubled) || byHealth(one, other),
+  );
   const rest = sorted.slice(SERVICES_MAX);
   const more = rest[0]?.health === "passing" ? "more healthy service" : "more service";
   return h(
@@ -28,13 +30,14 @@ export function fleetMap(all) {
 }
 
 /** @param {ServiceHealth} service */
-function tile({ name, health, tally: counted, failing }) {
+function tile({ name, health, isTroubled, tally: counted, failing }) {
   const instances = failing.slice(0, 8).map((each) => `${each.id} on ${each.node}: ${each.health}`);
   return h(
     "a",
     {
       key: name,
-      class: health,
+      // The columns show an instance that its node takes down; the color of the tile is for what needs attention.
+      class: isTroubled || !needsAttention(health) ? health : null,
       tabindex: "-1",
       href: to("services", name, "instances"),
       title: [`${name}: ${inWords(counted)}`, ...instances].join("\n"),

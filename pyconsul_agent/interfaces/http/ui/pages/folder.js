@@ -58,7 +58,7 @@ function locksPanel(page) {
         " searches, the arrow keys move and open folders.",
       ),
       h("h2", null, "Lock sessions"),
-      sessionLines(sessions.data ?? [], { withNode: true }),
+      sessionLines(sessions, { withNode: true }),
     ],
   };
 }

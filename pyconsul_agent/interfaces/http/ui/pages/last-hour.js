@@ -1,7 +1,7 @@
 /** An hour of commit time, leader changes and loop lag, as three plots over one axis of time. */
 
 import { h } from "../core/view.js";
-import { count, milliseconds, moment } from "../model/words.js";
+import { count, duration, milliseconds, moment } from "../model/words.js";
 import { axis } from "../parts/timeline.js";
 
 /**
@@ -12,8 +12,6 @@ import { axis } from "../parts/timeline.js";
 
 const STEP_S = 10;
 const HOUR_S = 3600;
-/** What the plots span while the agents are younger than an hour. */
-const SPAN_S_MIN = 300;
 const WIDTH = 720;
 const HEIGHT = 36;
 /** The least top of a plot, so that noise does not look like a peak. */
@@ -26,13 +24,16 @@ export function watchLastHour(page) {
   const leader = page.watch("/v1/internal/ui/leader-history", every);
   return (isOwn) => {
     /** @type {History[]} */
-    const known = [isOwn && agent.data, leader.data].filter((history) => history?.Points?.length);
+    const known = (isOwn ? [agent, leader] : [leader])
+      .filter(({ data, error }) => !error && data?.Points?.length)
+      .map(({ data }) => data);
+    const scale = known.length ? scaleOf(known) : null;
     const whyNot = leader.error && withoutLeader(leader.error);
     return h(
       "section",
       { class: "last-hour", "aria-labelledby": "last-hour", key: "last-hour" },
-      h("h2", { id: "last-hour" }, "The last hour"),
-      known.length > 0 && plots(known, Boolean(leader.data)),
+      h("h2", { id: "last-hour" }, titleOf(scale)),
+      scale && plots(known, scale, !leader.error && Boolean(leader.data)),
       whyNot ? h("p", { class: "calm" }, whyNot) : !known.length && h("p", { class: "calm" }, "No figures yet."),
     );
   };
@@ -45,13 +46,23 @@ function withoutLeader({ trouble, message }) {
   return `The leader's figures are not known: ${message}`;
 }
 
-/** @param {History[]} known this agent's first @param {boolean} hasLeader whether the leader's is among them */
-function plots(known, hasLeader) {
-  const all = known.flatMap((history) => history.Points).sort((one, other) => one.Time - other.Time);
-  const end = all[all.length - 1].Time + STEP_S;
-  const start = Math.max(end - HOUR_S, Math.min(end - SPAN_S_MIN, all[0].Time));
-  const scale = { start, end, x: (/** @type {number} */ time) => ((time - start) / (end - start)) * WIDTH };
-  const points = all.filter((point) => point.Time >= start);
+/** The time that has figures, at most an hour. @param {History[]} known @returns {Scale} */
+function scaleOf(known) {
+  const times = known.flatMap((history) => history.Points).map((point) => point.Time);
+  const end = Math.max(...times) + STEP_S;
+  const start = Math.max(end - HOUR_S, Math.min(...times));
+  return { start, end, x: (time) => ((time - start) / (end - start)) * WIDTH };
+}
+
+/** @param {Scale | null} scale */
+function titleOf(scale) {
+  return scale && scale.end - scale.start < HOUR_S ? `The last ${duration(scale.end - scale.start)}` : "The last hour";
+}
+
+/** @param {History[]} known this agent's first @param {Scale} scale @param {boolean} hasLeader whether the leader's is among them */
+function plots(known, scale, hasLeader) {
+  const { start, end } = scale;
+  const points = known.flatMap((history) => history.Points).filter((point) => point.Time >= start);
   const committed = points.filter((point) => point.Commits);
   const commits = committed.reduce((sum, point) => sum + point.Commits, 0);
   const mean = committed.reduce((sum, point) => sum + point.Commits * point.CommitMeanMs, 0) / commits;
@@ -91,17 +102,27 @@ function plot(name, words, drawing) {
 
 /** @param {Point[]} points @param {Scale} scale @param {Record<string, "CommitMaxMs" | "CommitMeanMs" | "LoopLagMs">} rows */
 function bars(points, { start, x }, rows) {
-  const top = Math.max(TOP_MS_MIN, ...Object.values(rows).flatMap((field) => points.map((point) => point[field])));
+  const top = roundedUp(
+    Math.max(TOP_MS_MIN, ...Object.values(rows).flatMap((field) => points.map((point) => point[field]))),
+  );
   const width = x(start + STEP_S).toFixed(2);
   const bar = (/** @type {number} */ time, /** @type {number} */ ms) =>
     `M${x(time).toFixed(2)} ${HEIGHT}v-${Math.max(1, (ms / top) * HEIGHT).toFixed(1)}h${width}V${HEIGHT}z`;
-  return h(
+  const drawing = h(
     "svg",
     { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
     Object.entries(rows).map(([kind, field]) =>
       h("path", { class: kind, d: points.map((point) => bar(point.Time, point[field])).join("") }),
     ),
   );
+  const marks = [milliseconds(top), "0"].map((mark) => h("span", null, mark));
+  return h("div", { class: "scaled" }, h("div", { class: "scale", "aria-hidden": "true" }, marks), drawing);
+}
+
+/** The next of 10, 20, 50, 100, … @param {number} value */
+function roundedUp(value) {
+  const power = 10 ** Math.floor(Math.log10(value));
+  return power * ([1, 2, 5].find((step) => power * step >= value) ?? 10);
 }
 
 /** Who led when. A server that was elected again counts as a change. @param {Point[]} points @param {Scale} scale */
@@ -115,7 +136,9 @@ function leaders(points, { start, end }) {
   const percent = (/** @type {number} */ seconds) => `${(seconds / (end - start)) * 100}%`;
   return plot(
     "Leader",
-    last ? `${count(elections.length, "change")}, the last at about ${moment(last.Time * 1000)}` : "no change",
+    last
+      ? `${count(elections.length, "change")}, the last at about ${moment(last.Time * 1000)}`
+      : `no change since ${moment(points[0].Time * 1000)}`,
     h(
       "ol",
       { class: "terms" },

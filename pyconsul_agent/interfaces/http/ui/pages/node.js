@@ -108,7 +108,7 @@ export function nodePage(page) {
                 "section",
                 { "aria-labelledby": "sessions" },
                 h("h2", { id: "sessions" }, "Lock sessions"),
-                sessionLines(sessions.data ?? []),
+                sessionLines(sessions),
               ),
               Boolean(ID || Object.values(Meta ?? {}).some(Boolean)) &&
                 h(

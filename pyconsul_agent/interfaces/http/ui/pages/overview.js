@@ -2,21 +2,24 @@
 
 import { memo } from "../core/page.js";
 import { h } from "../core/view.js";
+import { causes } from "../model/causes.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
-import { total } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { isHome, LEADER, SELF } from "../model/self.js";
-import { count, duration, number } from "../model/words.js";
+import { watchUpstreams } from "../model/upstreams.js";
+import { headline, summary } from "../model/verdict.js";
+import { duration } from "../model/words.js";
 import { pageHead } from "../parts/page-head.js";
-import { timeView, unknownTimes } from "../parts/since.js";
+import { timeView } from "../parts/since.js";
 import { emptyList, hiddenNote, whenThere } from "../parts/states.js";
 import { changesList } from "../parts/timeline.js";
-import { attentionView, causes } from "./attention.js";
+import { agentFindingsView, findingsOf } from "./agent-findings.js";
+import { attentionView } from "./attention.js";
 import { certificateView, diagnosisView, membersView, serversView } from "./cluster.js";
 import { fleetMap } from "./fleet-map.js";
 import { watchLastHour } from "./last-hour.js";
 
-/** @typedef {import("../model/fleet.js").Fleet} Fleet */
+/** @typedef {import("../model/verdict.js").Seen} Seen */
 
 const OFTEN = { every: 5000 };
 const CHANGES_MAX = 8;
@@ -28,32 +31,40 @@ export function overviewPage(page) {
   const leader = page.watch(LEADER, OFTEN);
   const journal = new Journal(page, source);
   const diagnosis = page.watch("/v1/status/diagnosis", OFTEN);
-  const servers = page.watch("/v1/operator/autopilot/health", OFTEN);
-  const peers = page.watch("/v1/status/peers", OFTEN);
-  const members = page.watch("/v1/agent/members", OFTEN);
   const agent = page.watch(SELF, { every: 600_000 });
-  const metrics = page.watch("/v1/agent/metrics", { every: 60_000 });
-  const lastHour = watchLastHour(page);
-  const findCauses = memo(causes);
+  const upstreams = watchUpstreams(page, source);
+  const side = watchSide(page, leader, journal);
   const drawMap = memo(fleetMap);
+  const list = { shown: 0, redraw: page.redraw };
 
   return () => {
-    const fleet = fleetOf(source);
+    const [fleet, unreachable] = [fleetOf(source), upstreams()];
     const isBlind = !fleet.seesAll && !fleet.all.length && !fleet.nodeChecks.size;
     // Diagnosis, members and certificate are the serving agent's, whatever datacenter is asked for.
     const isOwn = !agent.isLoading && isHome(agent.data);
-    const diagnosed = isOwn ? diagnosis.data : undefined;
+    const diagnosed = isOwn && !diagnosis.error ? diagnosis.data : undefined;
+    const { findings, unknown } = agent.isLoading ? { findings: [], unknown: "" } : findingsOf(diagnosis, isOwn);
     const leaderless = leader.data === "";
+    /** @type {Seen} */
+    const seen = {
+      fleet,
+      findings,
+      causes: causes(fleet, unreachable, journal),
+      isLoading: !source.data || [agent, diagnosis, leader, unreachable, journal].some((each) => each.isLoading),
+      isOld: Boolean(source.data && (source.error || leaderless)),
+      hasGaps: Boolean(unknown || unreachable.unknown),
+    };
+    const past = journal.unknown && `Since when, and what flaps or was removed, is not known. ${journal.unknown}`;
     return [
       pageHead({
         title: leaderless
           ? `No leader${diagnosed?.LeaderlessSeconds ? ` for ${duration(diagnosed.LeaderlessSeconds)}` : ""}`
-          : source.data
-            ? headline(fleet)
-            : "Overview",
-        about: fleet.services.length > 0 && summary(fleet),
+          : headline(seen),
+        about: fleet.services.length > 0 && summary(seen),
       }),
+      agentFindingsView(findings),
       leaderless && diagnosed && diagnosisView(diagnosed),
+      gapView(unknown),
       whenThere(source, () => [
         !isBlind && !fleet.seesAll && hiddenNote("services and nodes"),
         fleet.services.length > 0 && drawMap(fleet.services),
@@ -66,46 +77,57 @@ export function overviewPage(page) {
                 "section",
                 { "aria-labelledby": "attention" },
                 h("h2", { id: "attention" }, "Needs attention"),
-                attentionView(findCauses(fleet), fleet, journal),
-                findCauses(fleet).length > 0 && unknownTimes(journal),
+                seen.causes.length ? attentionView(seen.causes, fleet, journal, list) : calmView(seen),
+                [unreachable.unknown, past].map(gapView),
               ),
-          h(
-            "div",
-            { class: "cluster" },
-            serversView(servers, { leader: leader.data, peers: peers.data, diagnosis: diagnosed }),
-            lastHour(isOwn),
-            !isBlind && changesView(journal),
-            isOwn && membersView(members, fleet.seesAllNodes),
-            isOwn && certificateView(metrics),
-          ),
+          side({ fleet, isOwn, isBlind, diagnosed }),
         ),
       ]),
     ];
   };
 }
 
-/** What is out on purpose is listed, but asks for nobody. @param {Fleet} fleet */
-function headline({ services, troubled, troubledNodes, seesAll }) {
-  const parts = [troubled.length && count(troubled.length, "service"), troubledNodes && count(troubledNodes, "node")];
-  const urgent = troubled.length + troubledNodes;
-  if (urgent) return `${parts.filter(Boolean).join(" and ")} ${urgent === 1 ? "needs" : "need"} attention`;
-  if (!seesAll) return services.length ? "No failure among what you may see" : "The health of services is hidden";
-  if (!services.length) return "No services yet";
-  const resting = services.filter((service) => service.health !== "passing").length;
-  if (resting) return `No failure; ${count(resting, "service")} in maintenance`;
-  return services.length === 1 ? "The only service is healthy" : `All ${number(services.length)} services are healthy`;
+/** What could not be observed. @param {string} text */
+function gapView(text) {
+  return text && h("p", { class: "gap-note" }, text);
 }
 
-/** @param {Fleet} fleet */
-function summary({ services }) {
-  const instances = services.reduce((sum, service) => sum + total(service.tally), 0);
-  const healthy = services.reduce((sum, service) => sum + service.tally.passing, 0);
-  const nodes = new Set(services.flatMap((service) => service.nodes)).size;
-  return `${number(healthy)} of ${count(instances, "instance")} healthy, in ${count(services.length, "service")} on ${count(nodes, "node")}`;
+/** @param {Seen} seen */
+function calmView({ fleet, findings, isLoading, isOld, hasGaps }) {
+  if (isOld) return h("p", { class: "calm" }, "No check failed at the last answer.");
+  if (isLoading) return null;
+  if (!fleet.seesAll) return h("p", { class: "calm" }, "Nothing among what you may see.");
+  return h("p", { class: "calm" }, findings.length || hasGaps ? "No check fails." : "Nothing. Every check passes.");
 }
 
-/** @param {Journal} journal */
-function changesView({ recent, unknown }) {
+/**
+ * The column of servers, plots, changes and members.
+ * @param {import("../core/page.js").Page} page
+ * @param {import("../core/live.js").Live} leader
+ * @param {Journal} journal
+ * @returns {(shown: { fleet: import("../model/fleet.js").Fleet, isOwn: boolean, isBlind: boolean,
+ *   diagnosed?: import("../model/types.js").Diagnosis }) => import("../core/view.js").Child}
+ */
+function watchSide(page, leader, journal) {
+  const servers = page.watch("/v1/operator/autopilot/health", OFTEN);
+  const peers = page.watch("/v1/status/peers", OFTEN);
+  const members = page.watch("/v1/agent/members", OFTEN);
+  const metrics = page.watch("/v1/agent/metrics", { every: 60_000 });
+  const lastHour = watchLastHour(page);
+  return ({ fleet, isOwn, isBlind, diagnosed }) =>
+    h(
+      "div",
+      { class: "cluster" },
+      serversView(servers, { leader: leader.data, peers: peers.data, diagnosis: diagnosed }),
+      lastHour(isOwn),
+      !isBlind && changesView(journal, fleet.seesAll),
+      isOwn && membersView(members, fleet.seesAllNodes),
+      isOwn && certificateView(metrics),
+    );
+}
+
+/** @param {Journal} journal @param {boolean} seesAll */
+function changesView({ recent, unknown }, seesAll) {
   const list = recent && changesList(recent.rows, CHANGES_MAX, { isBrief: true });
   return h(
     "section",
@@ -113,7 +135,13 @@ function changesView({ recent, unknown }) {
     h("h2", { id: "changes" }, "Recent changes of health"),
     list ??
       (recent
-        ? h("p", { class: "calm" }, "None since ", timeView(recent.from), ".")
+        ? h(
+            "p",
+            { class: "calm" },
+            seesAll ? "None since " : "None that you may see since ",
+            timeView(recent.from),
+            ".",
+          )
         : h("p", { class: "calm" }, unknown && `Not known. ${unknown}`)),
   );
 }

@@ -118,7 +118,7 @@ function instancesTab(page, { name, summary, agent, journal }) {
           agent.data,
           Boolean(ingress.data?.length),
         ),
-        intentionsView(name, intentions.data ?? []),
+        intentionsView(name, intentions),
       ),
     );
   };
@@ -188,13 +188,19 @@ function timelineTab(page, { name, summary, journal }) {
   const state = {};
   return (all) => {
     const nodes = new Set(all.map((instance) => instance.Node.Node));
+    // Also the nodes that it has left: the failure of one may be why.
+    const left = journal.own?.rows.filter((row) => row.Kind === "service" && !nodes.has(row.Node ?? "")) ?? [];
+    const leftAt = new Map(left.map((row) => [row.Node ?? "", row.Index]));
     const { byName, seesAll } = fleetOf(summary);
     if (!all.length && !seesAll && journal.own?.rows.length === 0) return emptyList("", "", true);
     return timelineView({
       journal,
       checks: all.flatMap((instance) => instance.Checks),
+      nodes: new Set([...nodes, ...leftAt.keys()]),
       isRelated: (row) =>
-        row.ServiceID ? byName.get(row.ServiceName ?? "")?.sidecarOf === name : nodes.has(row.Node ?? ""),
+        row.ServiceID
+          ? byName.get(row.ServiceName ?? "")?.sidecarOf === name
+          : row.Index <= (leftAt.get(row.Node ?? "") ?? Infinity),
       state,
       redraw: page.redraw,
     });
@@ -216,8 +222,11 @@ function textOf(instance) {
     .toLowerCase();
 }
 
-/** @param {string} name @param {import("../model/types.js").Intention[]} all */
-function intentionsView(name, all) {
+/** @param {string} name @param {Live} intentions */
+function intentionsView(name, { data, error }) {
+  /** @type {import("../model/types.js").Intention[]} */
+  const all = data ?? [];
+  const none = access.isClosed ? "None that you may see names this service." : "None names this service.";
   const own = all.filter((intention) => [intention.SourceName, intention.DestinationName].includes(name));
   return h(
     "section",
@@ -235,10 +244,6 @@ function intentionsView(name, all) {
             ),
           ),
         )
-      : h(
-          "p",
-          { class: "soft" },
-          access.isClosed ? "None that you may see names this service." : "None names this service.",
-        ),
+      : h("p", { class: "soft" }, data ? none : error && `Not known. ${error.message}`),
   );
 }

@@ -5,7 +5,7 @@ import { remember, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth, byName, matcher } from "../model/catalog.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
-import { inWords, needsAttention, total } from "../model/health.js";
+import { inWords, total } from "../model/health.js";
 import { count } from "../model/words.js";
 import { healthColumns } from "../parts/health-columns.js";
 import { choices, pageHead } from "../parts/page-head.js";
@@ -25,7 +25,7 @@ const ORDERS = {
 /** @type {Record<string, (service: ServiceHealth) => boolean>} */
 const FILTERS = {
   "": (service) => !service.sidecarOf,
-  trouble: (service) => !service.sidecarOf && needsAttention(service.health),
+  trouble: (service) => !service.sidecarOf && service.isTroubled,
   proxies: (service) => Boolean(service.kind),
 };
 

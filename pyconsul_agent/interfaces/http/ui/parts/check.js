@@ -2,7 +2,7 @@
 
 import { h } from "../core/view.js";
 import { healthOf, tally } from "../model/health.js";
-import { firstLine } from "../model/words.js";
+import { firstLine, withoutPasswords } from "../model/words.js";
 import { healthColumns } from "./health-columns.js";
 import { sinceView } from "./since.js";
 
@@ -24,11 +24,11 @@ export function checkLine(check, instance, { isNamed = false } = {}) {
   const whose = !instance || check.ServiceID === instance.id ? "" : check.ServiceID ? "sidecar: " : "node: ";
   return h(
     "p",
-    { key: `${instance?.id} ${check.Node} ${check.CheckID}`, class: "output", title: check.Output },
+    { key: `${instance?.id} ${check.Node} ${check.CheckID}`, class: "output", title: withoutPasswords(check.Output) },
     h("b", null, instance && !isNamed ? `${instance.id} on ${instance.node}` : check.Name || check.CheckID),
     "  ",
     whose,
-    firstLine(check.Output || check.Notes).replace(ASKED, "") || (instance && !isNamed && check.Name),
+    firstLine(withoutPasswords(check.Output || check.Notes)).replace(ASKED, "") || (instance && !isNamed && check.Name),
   );
 }
 
@@ -53,8 +53,9 @@ export function checkView(check, journal, isOfSidecar = false) {
       h("small", null, [check.Type, check.Interval && `every ${check.Interval}`].filter(Boolean).join(", ")),
     ),
     definitionView(check.Definition ?? {}),
-    check.Notes && h("p", null, check.Notes),
-    check.Output && h("pre", { tabindex: check.Output.length > 1500 ? 0 : null }, outputView(check.Output)),
+    check.Notes && h("p", null, withoutPasswords(check.Notes)),
+    check.Output &&
+      h("pre", { tabindex: check.Output.length > 1500 ? 0 : null }, outputView(withoutPasswords(check.Output))),
   );
 }
 
@@ -71,7 +72,7 @@ function definitionView({ HTTP, TCP, Expect }) {
       "p",
       { class: "soft" },
       "Asks ",
-      h("code", null, HTTP || TCP),
+      h("code", null, withoutPasswords(HTTP || TCP || "")),
       expected.length > 0 && `, expects ${expected.join(", ")}`,
     )
   );

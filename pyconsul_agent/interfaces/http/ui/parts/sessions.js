@@ -1,6 +1,6 @@
 /** Sessions: the processes that hold locks. */
 
-import { put, url } from "../core/api.js";
+import { access, put, url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { duration } from "../model/words.js";
@@ -9,9 +9,13 @@ import { attempt } from "./notice.js";
 
 /** @typedef {import("../model/types.js").Session} Session */
 
-/** @param {Session[]} all @param {{ withNode?: boolean }} [options] */
-export function sessionLines(all, { withNode = false } = {}) {
-  if (!all.length) return h("p", { class: "soft" }, "None: nobody holds a lock.");
+/** @param {import("../core/live.js").Live} sessions @param {{ withNode?: boolean }} [options] */
+export function sessionLines({ data, error }, { withNode = false } = {}) {
+  if (data === undefined) return error && h("p", { class: "soft" }, `Not known. ${error.message}`);
+  /** @type {Session[]} */
+  const all = data ?? [];
+  if (!all.length)
+    return h("p", { class: "soft" }, access.isClosed ? "None that you may see." : "None: nobody holds a lock.");
   return h(
     "ul",
     { class: "lines" },

@@ -28,20 +28,28 @@ const EVENTS_MAX = 30;
 const WIDTH = 1000;
 
 /**
- * @param {{ journal: import("../model/journal.js").Journal, checks: Check[], isRelated?: (row: Row) => boolean,
- *   state: { span?: string }, redraw: () => void }} options `checks` as they are now; `isRelated` chooses changes beyond
- *   the journal's subject
+ * @param {{ journal: import("../model/journal.js").Journal, checks: Check[], nodes?: Set<string>,
+ *   isRelated?: (row: Row) => boolean, state: { span?: string }, redraw: () => void }} options `checks` as they are now;
+ *   `isRelated` chooses changes of `nodes` beyond the journal's subject
  */
-export function timelineView({ journal, checks, isRelated = () => false, state, redraw }) {
+export function timelineView({ journal, checks, nodes = new Set(), isRelated = () => false, state, redraw }) {
   const { own, recent, unknown } = journal;
   const section = (/** @type {import("../core/view.js").Child[]} */ ...content) =>
     h("section", { class: "timeline", "aria-labelledby": "timeline", key: "timeline" }, content);
   const title = h("h2", { id: "timeline" }, "Timeline");
   if (!own || !recent)
     return section(title, unknown ? h("p", { class: "soft" }, `The past is not known. ${unknown}`) : loading());
-  const related = recent.rows.filter((row) => isRelated(row) && !own.byCheck.has(idOf(row)));
+  const ofNodes = new Map([...nodes].map((node) => [node, journal.ofNode(node) ?? recent]));
+  const related = [...ofNodes].flatMap(([node, answer]) =>
+    answer.rows.filter((row) => row.Node === node && isRelated(row) && !own.byCheck.has(idOf(row))),
+  );
   const rows = [...own.rows, ...related].sort((one, other) => one.Index - other.Index);
-  const lanes = lanesOf(rows, checks, (id) => (own.byCheck.has(id) ? own.from : Math.max(own.from, recent.from)));
+  const lanes = lanesOf(rows, checks, (id, node) =>
+    own.byCheck.has(id) ? own.from : Math.max(own.from, ofNodes.get(node)?.from ?? 0),
+  );
+  // Of some nodes less may be known than of the subject itself.
+  const short = [...ofNodes.values()].filter((answer) => answer.from > own.from);
+  const from = Math.max(own.from, ...short.map((answer) => answer.from));
   const end = Math.max(Date.now(), rows.at(-1)?.at ?? 0);
   const span = state.span ?? fittingSpan(lanes, own.from, end);
   const start = span ? end - Number(span) * 1000 : Math.min(own.from, end - 1000);
@@ -61,13 +69,14 @@ export function timelineView({ journal, checks, isRelated = () => false, state, 
           ),
           axis(start, end),
         ]
-      : h("p", { class: "calm" }, "No check has failed in the time that is known."),
+      : !journal.isLoading && h("p", { class: "calm" }, "No check has failed since ", timeView(from), "."),
     h(
       "p",
       { class: "soft" },
       lanes.length > LANES_MAX && `${count(lanes.length - LANES_MAX, "more check")} not drawn. `,
       "Known back to ",
       timeView(own.from),
+      short.length > 0 && [`; the checks of ${count(short.length, "node")} only back to `, timeView(from)],
       ".",
     ),
     changesList(rows, EVENTS_MAX),
@@ -82,7 +91,7 @@ function fittingSpan(lanes, from, end) {
   );
 }
 
-/** Those that fail now first. @param {Row[]} rows @param {Check[]} checks @param {(id: string) => number} fromOf */
+/** Those that fail now first. @param {Row[]} rows @param {Check[]} checks @param {(id: string, node: string) => number} fromOf */
 function lanesOf(rows, checks, fromOf) {
   const now = new Map(checks.map((check) => [idOf(check), check]));
   const changed = Map.groupBy(
@@ -94,13 +103,13 @@ function lanesOf(rows, checks, fromOf) {
   return [...new Set([...failing, ...failed.map(([id]) => id).reverse()])].map((id) => {
     const own = changed.get(id) ?? [];
     const check = now.get(id);
-    const { Node, CheckID = "", ServiceID } = check ?? own[0];
+    const { Node = "", CheckID = "", ServiceID } = check ?? own[0];
     const Status = own.length ? own[0].PreviousStatus : check?.Status;
     return {
       id,
       label: ServiceID ? `${ServiceID} on ${Node}` : `Node ${Node}`,
       detail: check?.Name || CheckID,
-      from: fromOf(id),
+      from: fromOf(id, Node),
       first: Status ? healthOf({ CheckID, Status }) : "",
       rows: own,
     };

@@ -1,0 +1,144 @@
+/**
+ * What needs somebody, by cause: a full disk is one line, which names the twelve services beside it. Only a service
+ * that has no instance left gets a line of its own for a fault of its node. A cause stands before its victims.
+ */
+
+import { byHealth } from "./catalog.js";
+import { instanceHealth, isMaintenance, WORST_FIRST } from "./health.js";
+import { isFlapping } from "./journal.js";
+
+/**
+ * @typedef {import("./fleet.js").Fleet} Fleet
+ * @typedef {import("./journal.js").Journal} Journal
+ * @typedef {import("./journal.js").Row} Row
+ * @typedef {import("./types.js").Check} Check
+ * @typedef {import("./upstreams.js").Unreachable} Unreachable
+ * @typedef {{ key: string, name: string, health: import("./health.js").Health, after: string[] }} Common `after` has the
+ *   keys of what may have caused it
+ * @typedef {Common & { kind: "service", service: import("./fleet.js").ServiceHealth, checks: Check[] }} FailingService
+ * @typedef {Common & { kind: "node", checks: Check[] }} FailingNode
+ * @typedef {Common & { kind: "gone", callers: string[], removal?: Row }} Gone
+ * @typedef {Common & { kind: "denied" } & import("./upstreams.js").Denial} Denied
+ * @typedef {Common & { kind: "flapping", changes: Row[] }} Flapping a service or node that passes at the moment
+ * @typedef {FailingService | FailingNode | Gone | Denied | Flapping} Cause
+ */
+
+/** So long a service that nobody declares as an upstream is named after it was removed while it failed. */
+const GONE_MS = 3_600_000;
+const SIDECAR = /-sidecar-proxy$/;
+
+/** @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @returns {Cause[]} */
+export function causes(fleet, unreachable, journal) {
+  const [gone, denied] = [goneOf(fleet, unreachable, journal), deniedOf(unreachable)];
+  const failing = [...failingServices(fleet, gone, denied), ...failingNodes(fleet)];
+  const listed = new Set(failing.map((cause) => cause.key));
+  const flapping = flappingOf(fleet, journal).filter((cause) => !listed.has(cause.key));
+  const urgent = gone.filter((cause) => cause.callers.length);
+  return inOrder([...urgent, ...failing, ...denied, ...gone.filter((cause) => !cause.callers.length), ...flapping]);
+}
+
+/** The worst first, but each behind its causes, unless they are milder. @param {Cause[]} all */
+function inOrder(all) {
+  const rank = (/** @type {Cause} */ cause) => WORST_FIRST.indexOf(cause.health);
+  const waiting = new Map(all.map((cause) => [cause.key, cause]));
+  /** @type {Cause[]} */
+  const ordered = [];
+  const place = (/** @type {Cause} */ cause) => {
+    if (!waiting.delete(cause.key)) return;
+    for (const key of cause.after) {
+      const earlier = waiting.get(key);
+      if (earlier && rank(earlier) <= rank(cause)) place(earlier);
+    }
+    ordered.push(cause);
+  };
+  all.toSorted((one, other) => rank(one) - rank(other)).forEach(place);
+  return ordered;
+}
+
+/** @param {Fleet} fleet @param {Gone[]} gone @param {Denied[]} denied @returns {FailingService[]} */
+function failingServices(fleet, gone, denied) {
+  return fleet.services
+    .filter(({ isTroubled, failing }) => isTroubled || failing.some((each) => each.own.length))
+    .sort(byHealth)
+    .map((service) => ({
+      kind: "service",
+      key: `service ${service.name}`,
+      name: service.name,
+      health: service.health,
+      service,
+      checks: service.failing.map((each) => each.checks[0]),
+      after: [
+        ...service.failing.map((each) => `node ${each.node}`),
+        ...gone.filter((each) => each.callers.includes(service.name)).map((each) => each.key),
+        ...denied.filter((each) => each.source === service.name).map((each) => each.key),
+        ...fleet.failingUpstreams(service.name).map((each) => `service ${each.service.name}`),
+      ],
+    }));
+}
+
+/** @param {Fleet} fleet @returns {FailingNode[]} */
+function failingNodes(fleet) {
+  return [...fleet.nodeChecks].map(([name, checks]) => ({
+    kind: "node",
+    key: `node ${name}`,
+    name,
+    health: instanceHealth(checks),
+    checks,
+    after: [],
+  }));
+}
+
+/** @param {Unreachable} unreachable @returns {Denied[]} */
+function deniedOf({ denied }) {
+  return denied.map((each) => ({
+    ...each,
+    kind: "denied",
+    key: `denied ${each.source}\n${each.destination}`,
+    name: each.source,
+    health: "critical",
+    after: [],
+  }));
+}
+
+/** Upstreams without an instance, and services whose last one was removed while it failed. @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @returns {Gone[]} */
+function goneOf(fleet, { absent }, journal) {
+  const removals = journal.registrations?.rows.filter((row) => row.Op === "delete") ?? [];
+  const last = new Map(removals.map((row) => [row.ServiceName ?? "", row]));
+  const failed = (journal.recent?.rows ?? []).filter(
+    (row) => row.Op === "delete" && row.PreviousStatus === "critical" && !isMaintenance({ CheckID: row.CheckID ?? "" }),
+  );
+  const wasFailing = (/** @type {Row} */ { Index, Node, ServiceID }) =>
+    failed.some((row) => row.Index === Index && row.Node === Node && ["", ServiceID].includes(row.ServiceID));
+  const lost = [...last]
+    .filter(
+      ([name, row]) =>
+        fleet.seesAllNodes && !fleet.byName.has(name) && Date.now() - row.at < GONE_MS && wasFailing(row),
+    )
+    .map(([name]) => name);
+  const names = new Set([...absent.keys(), ...lost]);
+  return [...names]
+    .filter((name) => !SIDECAR.test(name) || !last.has(name.replace(SIDECAR, "")))
+    .map((name) => ({
+      kind: "gone",
+      key: `gone ${name}`,
+      name,
+      health: absent.has(name) ? "critical" : "warning",
+      callers: [...(absent.get(name) ?? [])],
+      removal: last.get(name),
+      after: [],
+    }));
+}
+
+/** @param {Fleet} fleet @param {Journal} journal @returns {Flapping[]} */
+function flappingOf(fleet, journal) {
+  /** @type {Map<string, Flapping>} */
+  const found = new Map();
+  for (const changes of journal.recent?.byCheck.values() ?? []) {
+    const { Op, ServiceName, Node = "" } = changes[changes.length - 1];
+    if (Op === "delete" || !isFlapping(changes)) continue;
+    const name = ServiceName ? fleet.byName.get(ServiceName)?.sidecarOf || ServiceName : Node;
+    const key = `${ServiceName ? "service" : "node"} ${name}`;
+    found.set(key, { kind: "flapping", key, name, health: "warning", changes, after: [] });
+  }
+  return [...found.values()];
+}
