@@ -67,6 +67,7 @@ guarded(
     await page.getByRole("button", { name: "Log in with a token" }).waitFor();
     await page.getByRole("region", { name: "Servers" }).getByText("leader", { exact: true }).waitFor();
     await page.getByText("The leader's figures need operator:read.").waitFor();
+    await page.getByText("is not known: it needs agent:read").waitFor();
     assert.doesNotMatch(await page.locator("main").innerText(), /passes|healthy/);
     await accessible(page);
   },
@@ -277,3 +278,57 @@ guarded("an auth method and its binding rules", async (page) => {
   await page.locator("dialog").getByRole("button", { name: "Delete the auth method" }).click();
   await page.waitForURL("**/acls/auth-methods");
 });
+
+const READS = ["key", "node", "service", "session", "query"].map((kind) => `${kind}_prefix "" { policy = "read" }`);
+const WRITING = /^(New |Save|Delete|Take out|Deregister|Remove|End|Compare and|Create|Add |Forget|Undo|Store|Tidy)/;
+await manage("acl/policy", "PUT", { Name: "reads", Rules: `${READS.join(" ")} acl = "read"` });
+await manage("acl/policy", "PUT", { Name: "mine", Rules: 'key_prefix "trial/mine/" { policy = "write" }' });
+for (const key of ["mine/a", "theirs/a"]) for (const value of "12") await manage(`kv/trial/${key}`, "PUT", value);
+await manage("config", "PUT", { Kind: "service-resolver", Name: "web", ConnectTimeout: "1s" });
+await manage("session/create", "PUT", { Name: "holder", Node: "n", NodeChecks: [], Checks: [] });
+const query = await manage("query", "POST", { Name: "q", Service: { Service: "web" } });
+
+/** What the page offers that would write. */
+async function offers(page, path) {
+  await visit(page, path, secured);
+  const all = await page.locator("main :is(button, .button):visible").allTextContents();
+  return all.filter((text) => WRITING.test(text));
+}
+
+const WITH_BUTTONS = [
+  ...["kv", "kv/trial/theirs/", "kv/trial/theirs/a/edit", "services/db/instances", "nodes/n", "intentions", "config"],
+  ...[
+    "config/service-resolver/web",
+    "queries",
+    `queries/${query.ID}`,
+    "acls/tokens",
+    `acls/tokens/${reader.AccessorID}`,
+  ],
+];
+
+guarded("a token that may write is offered buttons on every page that has them", async (page) => {
+  for (const path of WITH_BUTTONS) assert.notDeepEqual(await offers(page, path), [], path);
+});
+
+guarded(
+  "a token that only reads is offered no button that writes",
+  async (page) => {
+    for (const path of WITH_BUTTONS) assert.deepEqual(await offers(page, path), [], path);
+    await visit(page, "intentions/web:db", secured);
+    await page.getByRole("heading", { name: "The intention" }).waitFor();
+    assert.deepEqual(await page.locator("dialog button").allTextContents(), ["Close"]);
+  },
+  (await manage("acl/token", "PUT", { Policies: [{ Name: "reads" }] })).SecretID,
+);
+
+guarded(
+  "buttons follow a token's rights from key to key",
+  async (page) => {
+    assert.deepEqual(await offers(page, "kv/trial/theirs/a/edit"), ["New key"]);
+    assert.equal(await page.locator("textarea").isEditable(), false);
+    assert.ok((await offers(page, "kv/trial/mine/a/edit")).includes("Delete"));
+    assert.ok(!(await offers(page, "kv/trial/")).includes("Delete the folder"));
+    assert.ok((await offers(page, "kv/trial/mine/")).includes("Delete the folder"));
+  },
+  (await manage("acl/token", "PUT", { Policies: [{ Name: "reads" }, { Name: "mine" }] })).SecretID,
+);

@@ -38,15 +38,15 @@ browse("headline, menu and lists count the same, and every service that counts i
   await node({ Status: "passing" });
   await open(page, "overview");
   await page.getByRole("heading", { name: "and 3 nodes need attention" }).waitFor();
-  const before = parseInt(await page.locator("h1").textContent());
+  const before = Number(/\d+/.exec(await page.locator("h1").textContent())[0]);
   await node({ Status: "critical" });
   await page.getByRole("heading", { name: `${before + 1} services and 4 nodes need attention` }).waitFor();
   await page.locator(".changes li", { hasText: "lone: passing → critical" }).waitFor();
   assert.deepEqual(await page.locator("nav .count").allTextContents(), [String(before + 1), "4"]);
-  assert.match(await page.locator(".trouble").first().textContent(), /^solocritical0 of 1 healthy/);
+  const lines = await page.locator(".overview .trouble").allTextContents();
+  assert.match(lines.slice(0, 2).join("|"), /^lonecriticalnode.*\|solocritical0 of 1 healthy/);
   assert.equal(await page.locator(".fleet a").first().textContent(), "solo");
-  const named = await page.locator('.trouble a[href*="/services/"]').allTextContents();
-  assert.equal(new Set(named).size, before + 1);
+  assert.equal(lines.filter((line) => /\d of \d healthy/.test(line)).length, before + 1);
   await visit(page, "services");
   await page.getByRole("button", { name: `Needs attention ${before + 1}` }).waitFor();
   assert.equal(await page.locator(".row .main").first().textContent(), "solo");
@@ -222,7 +222,10 @@ browse(
 );
 
 browse("an agent that knows nothing yet", async (page) => {
-  await page.route(/\/v1\/(internal|health|catalog\/nodes|kv|connect|config|query|session)/, (route) => {
+  await page.route("**/v1/status/diagnosis*", (route) => route.fulfill({ json: { Servers: [], Findings: [] } }));
+  const past = { Index: 3, Changes: [], Since: { Time: new Date() } };
+  await page.route("**/v1/changes*", (route) => route.fulfill({ json: past }));
+  await page.route(/\/v1\/(internal\/ui|health|catalog\/nodes|kv|connect|config|query|session)/, (route) => {
     const url = route.request().url();
     const json = url.includes("health-summary") ? summaryOf([]) : [];
     return url.includes("index=") ? undefined : route.fulfill({ json, headers: { "X-Consul-Index": "3" } });

@@ -79,6 +79,20 @@ def test_the_summary_says_what_a_token_may_not_see_and_histories_need_their_righ
     simulate(scenario)
 
 
+def test_the_summary_says_what_a_token_may_write_and_what_holds_without_an_intention():
+    async def scenario(site):
+        api = await site.server()
+        for rules, wanted in (
+            (NODES + rule("key_prefix", "", "read"), []),
+            (rule("key", "a", "write") + rule("service_prefix", "w", "write"), ["key", "service"]),
+            (rule("query", "q", "write") + 'operator = "write"', ["query", "mesh"]),
+        ):
+            seen = await api.ok(f"GET {SUMMARY}", token=await api.token(rules))
+            assert (seen["Writes"], seen["AllowsByDefault"]) == (wanted, False)
+
+    simulate(scenario)
+
+
 def test_a_client_agent_tells_its_own_lag_and_the_commits_of_the_leader():
     async def scenario(run):
         await asyncio.sleep(20)

@@ -8,6 +8,7 @@ import { follow, go, route, toDatacenter } from "./core/route.js";
 import { token } from "./core/token.js";
 import { draw, h } from "./core/view.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
+import { forgetRights, onRights } from "./model/rights.js";
 import { LEADER } from "./model/self.js";
 import { onLogin } from "./parts/login.js";
 import { notice } from "./parts/notice.js";
@@ -36,6 +37,8 @@ function startFrame() {
   const made = new Page(route(), () => draw(root, [shell(about()), main]));
   const datacenters = made.watch("/v1/catalog/datacenters", { every: 60_000 });
   const summary = made.watch(SUMMARY);
+  // The summary also says what the token may write, which any page may show.
+  made.onStop(summary.listen(() => page?.redraw()));
   const self = token() ? made.watch("/v1/acl/token/self", { every: 300_000 }) : null;
   const leader = made.watch(LEADER, { every: 5000 });
   made.onStop(leader.listen(() => noteLeader(leader.data !== "")));
@@ -98,8 +101,10 @@ onConnection(() => {
   frame?.redraw();
   if (!connection.isLost) notice("The agent answers again.");
 });
+onRights(() => page?.redraw());
 onLogin(() => {
   forgetAll();
+  forgetRights();
   startFrame();
   shown = "";
   show();

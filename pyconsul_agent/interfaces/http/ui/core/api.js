@@ -5,7 +5,7 @@ import { fitsAPath, route } from "./route.js";
 import { token } from "./token.js";
 
 /** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "absent" | "refused"} Trouble absent: the servers lack it */
-/** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal }} Options */
+/** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean }} Options `isRead`: it changes nothing, whatever its method */
 /** @typedef {{ data: any, index: number, size: number, isFiltered: boolean }} Answer filtered: ACLs left rows out */
 
 /** Where everything is forbidden that no rule allows, lists simply leave out what one may not see. */
@@ -56,7 +56,7 @@ export function aroundWrites(step) {
 
 /** @param {string} path @param {Options} [options] @returns {Promise<Answer>} */
 export async function ask(path, options = {}) {
-  if ((options.method ?? "GET") === "GET") return exchange(path, options);
+  if (options.isRead || (options.method ?? "GET") === "GET") return exchange(path, options);
   const done = makeRoom();
   try {
     return await exchange(path, options);

@@ -5,6 +5,7 @@ import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { matcher } from "../model/catalog.js";
 import { grants } from "../model/access.js";
+import { may } from "../model/rights.js";
 import { copyable } from "../parts/copy.js";
 import { pageHead } from "../parts/page-head.js";
 import { Rows } from "../parts/rows.js";
@@ -104,7 +105,7 @@ export function accessPage(page) {
     pageHead({
       title,
       about,
-      actions: source.data && h("a", { class: "button", href: to("acls", kind, "create") }, `New ${one}`),
+      actions: source.data && may("acl") && h("a", { class: "button", href: to("acls", kind, "create") }, `New ${one}`),
     }),
     source.error?.trouble === "off"
       ? empty(

@@ -5,6 +5,7 @@ import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { AUTH_METHOD_FIELDS, BINDING_RULE_FIELDS } from "../model/forms.js";
+import { may } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm, draftOf } from "../parts/document.js";
 import { attempt } from "../parts/notice.js";
@@ -94,6 +95,7 @@ function knownMethod(page, name) {
           fields: fieldsOf(draft),
           redraw: page.redraw,
           action: "Save",
+          isReadOnly: !may("acl"),
           save: (changed) => put(url`/v1/acl/auth-method/${name}`, changed),
           others: h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete"),
         }),
@@ -146,11 +148,12 @@ function rulesView(method, all, opened, redraw) {
     ),
     opened.has("")
       ? form("")
-      : h(
-          "button",
-          { type: "button", onclick: () => open("", { AuthMethod: method, BindType: "service", BindName: "" }, 0) },
-          "New binding rule",
-        ),
+      : may("acl") &&
+          h(
+            "button",
+            { type: "button", onclick: () => open("", { AuthMethod: method, BindType: "service", BindName: "" }, 0) },
+            "New binding rule",
+          ),
   );
 }
 
@@ -168,6 +171,7 @@ function ruleForm(id, draft, close, redraw) {
     fields: BINDING_RULE_FIELDS,
     redraw,
     action: id ? "Save the rule" : "Create the rule",
+    isReadOnly: !may("acl"),
     save: async (rule) => {
       await put(id ? url`/v1/acl/binding-rule/${id}` : "/v1/acl/binding-rule", rule);
       refresh(RULES);

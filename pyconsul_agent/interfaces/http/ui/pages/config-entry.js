@@ -6,6 +6,7 @@ import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
 import { CONFIG_FIELDS } from "../model/forms.js";
+import { mayWriteEntry } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm, draftOf } from "../parts/document.js";
 import { attempt } from "../parts/notice.js";
@@ -97,6 +98,7 @@ function knownEntry(page, kind, name) {
         draft,
         redraw: page.redraw,
         action: "Save",
+        isReadOnly: !mayWriteEntry(kind, name),
         save: (changed) => put(`/v1/config?cas=${index}`, changed),
         others: h("button", { type: "button", class: "danger", onclick: () => void forget(kind, name) }, "Delete"),
       });

@@ -2,6 +2,7 @@
 
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { mayAny } from "../model/rights.js";
 import { count } from "../model/words.js";
 import { pageHead } from "../parts/page-head.js";
 import { emptyList, whenThere } from "../parts/states.js";
@@ -31,7 +32,9 @@ export function configPage(page) {
     pageHead({
       title: "Config entries",
       about: "How the service mesh treats its services.",
-      actions: h("a", { class: "button", href: to("config", "create") }, "New entry"),
+      actions:
+        mayAny("service", "intention", "mesh") &&
+        h("a", { class: "button", href: to("config", "create") }, "New entry"),
     }),
     whenThere(entries, () => {
       /** @type {Map<string, ConfigEntry[]>} */

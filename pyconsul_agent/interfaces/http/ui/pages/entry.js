@@ -7,6 +7,7 @@ import { keyUrl, put, Refusal, remove, url } from "../core/api.js";
 import { Page } from "../core/page.js";
 import { go, to, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { may } from "../model/rights.js";
 import { decode, hexDump, indented, isJson, jsonProblem, readable } from "../model/value.js";
 import { bytes, number } from "../model/words.js";
 import { copy } from "../parts/copy.js";
@@ -57,7 +58,8 @@ export function entryPanel(page, key) {
         ? empty(
             "There is no such key",
             "It was deleted, or never there.",
-            h("a", { class: "button", href: toKey(key.slice(0, key.lastIndexOf("/") + 1), "create") }, "New key"),
+            may("key", key) &&
+              h("a", { class: "button", href: toKey(key.slice(0, key.lastIndexOf("/") + 1), "create") }, "New key"),
           )
         : whenThere(source, () => {
             /** @type {Entry} */
@@ -87,6 +89,7 @@ function lockView(session, id) {
       session && [" on ", h("a", { href: to("nodes", session.Node, "lock-sessions") }, session.Node)],
     ),
     session &&
+      may("session", session.Node) &&
       h("button", { type: "button", class: "plain", onclick: () => void endSession(session) }, "End the session"),
   );
 }
@@ -94,6 +97,7 @@ function lockView(session, id) {
 /** @param {Entry} entry @param {import("../core/page.js").Page} page @param {boolean} isKept by the journal */
 function valueView(entry, page, isKept) {
   const value = valueOf(entry);
+  const mayWrite = may("key", entry.Key);
   const facts = h(
     "p",
     { class: "soft", key: "facts" },
@@ -117,11 +121,12 @@ function valueView(entry, page, isKept) {
       ),
       h("pre", { class: "dump", tabindex: "0" }, hexDump(value.bytes)),
       facts,
-      h(
-        "div",
-        { class: "actions" },
-        h("button", { type: "button", class: "danger", onclick: () => void forget(entry, isKept) }, "Delete"),
-      ),
+      mayWrite &&
+        h(
+          "div",
+          { class: "actions" },
+          h("button", { type: "button", class: "danger", onclick: () => void forget(entry, isKept) }, "Delete"),
+        ),
     );
   }
   const draft = drafts.get(entry.Key);
@@ -148,6 +153,7 @@ function valueView(entry, page, isKept) {
       h("span", { class: "unseen" }, `Value of ${entry.Key}`),
       h("textarea", {
         value: text,
+        readonly: !mayWrite,
         spellcheck: "false",
         rows: Math.min(28, Math.max(6, text.split("\n").length + 1)),
         "aria-invalid": problem ? "true" : null,
@@ -163,22 +169,24 @@ function valueView(entry, page, isKept) {
     h(
       "div",
       { class: "actions" },
-      h("button", { type: "submit", class: "primary", disabled: !draft || isConflict }, "Save"),
+      mayWrite && h("button", { type: "submit", class: "primary", disabled: !draft || isConflict }, "Save"),
       draft &&
         h(
           "button",
           { type: "button", key: "discard", onclick: () => write(/** @type {string} */ (value.text)) },
           "Discard my changes",
         ),
-      !problem &&
+      mayWrite &&
+        !problem &&
         isJson(entry.Key, text) &&
         h("button", { type: "button", key: "format", onclick: () => write(indented(text)) }, "Tidy up"),
       h("button", { type: "button", key: "copy", onclick: () => void copy(text) }, "Copy"),
-      h(
-        "button",
-        { type: "button", key: "delete", class: "danger", onclick: () => void forget(entry, isKept) },
-        "Delete",
-      ),
+      mayWrite &&
+        h(
+          "button",
+          { type: "button", key: "delete", class: "danger", onclick: () => void forget(entry, isKept) },
+          "Delete",
+        ),
     ),
     facts,
   );

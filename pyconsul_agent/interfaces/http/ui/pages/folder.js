@@ -4,6 +4,7 @@ import { ask, keyUrl, remove } from "../core/api.js";
 import { Page } from "../core/page.js";
 import { go, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { may } from "../model/rights.js";
 import { count, number } from "../model/words.js";
 import { confirmed } from "../parts/dialog.js";
 import { attempt } from "../parts/notice.js";
@@ -32,8 +33,9 @@ export function folderPanel(page, folder) {
       h(
         "div",
         { class: "actions" },
-        h("a", { class: "button", href: toKey(folder, "create") }, "New key in it"),
-        h("button", { type: "button", class: "danger", onclick: () => void forget(folder) }, "Delete the folder"),
+        may("key", folder) && h("a", { class: "button", href: toKey(folder, "create") }, "New key in it"),
+        may("key", folder, "write-prefix") &&
+          h("button", { type: "button", class: "danger", onclick: () => void forget(folder) }, "Delete the folder"),
       ),
     ],
   };

@@ -7,6 +7,7 @@ import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
 import { matcher, serviceNames } from "../model/catalog.js";
 import { forget, hrefOf, INTENTIONS, nameOf, save } from "../model/intentions.js";
+import { may, mayAny, mayNow } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
 import { intentionForm } from "../parts/intention-form.js";
 import { intentionLine } from "../parts/intention-line.js";
@@ -54,7 +55,7 @@ export function intentionsPage(page) {
         : (intentions.data ?? (await ask(INTENTIONS)).data).find(
             (/** @type {Intention} */ each) => nameOf(each) === short,
           );
-    const result = await intentionForm(known, names());
+    const result = await intentionForm(known, names(), known && !(await mayNow("intention", known.DestinationName)));
     if (result === "delete") await askAndForget(known);
     else if (result) await attempt(() => save(result), "The intention is stored");
     refresh(INTENTIONS);
@@ -79,7 +80,7 @@ export function intentionsPage(page) {
     pageHead({
       title: "Intentions",
       about: "Which service may open connections to which. The most precise rule wins.",
-      actions: h("a", { class: "button", href: to("intentions", "create") }, "New intention"),
+      actions: mayAny("intention") && h("a", { class: "button", href: to("intentions", "create") }, "New intention"),
     }),
     intentions.isFiltered && intentions.data?.length > 0 && hiddenNote("intentions"),
     whenThere(intentions, () => {
@@ -154,16 +155,17 @@ function intentionRow(intention) {
           : h("span", { class: "soft" }, "allowed"),
       h("span", { class: "soft" }, intention.Description ?? ""),
       h("span", { class: "soft number" }, intention.Precedence),
-      h(
-        "button",
-        {
-          type: "button",
-          class: "plain",
-          "aria-label": `Delete ${nameOf(intention)}`,
-          onclick: () => void askAndForget(intention),
-        },
-        "Delete",
-      ),
+      may("intention", intention.DestinationName) &&
+        h(
+          "button",
+          {
+            type: "button",
+            class: "plain",
+            "aria-label": `Delete ${nameOf(intention)}`,
+            onclick: () => void askAndForget(intention),
+          },
+          "Delete",
+        ),
     ],
   };
 }

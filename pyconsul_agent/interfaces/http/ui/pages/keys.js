@@ -4,6 +4,7 @@ import { NO_PATH } from "../core/api.js";
 import { fitsAPath, route, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
 import { KeyTree, ROOT } from "../model/key-tree.js";
+import { mayAny } from "../model/rights.js";
 import { count } from "../model/words.js";
 import { icon } from "../parts/icon.js";
 import { pageHead } from "../parts/page-head.js";
@@ -92,7 +93,9 @@ export function keysPage(page) {
     return [
       pageHead({
         title: "Key/Value",
-        actions: h("a", { class: "button", href: toKey(folderOf(chosen.key), "create") }, icon("plus"), "New key"),
+        actions:
+          mayAny("key") &&
+          h("a", { class: "button", href: toKey(folderOf(chosen.key), "create") }, icon("plus"), "New key"),
       }),
       root.isFiltered && !isEmpty && hiddenNote("keys"),
       h(

@@ -9,6 +9,7 @@ import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
 import { healthOf, instanceHealth, isMaintenance, tally, WORST_FIRST } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { ownerOf, removeNode } from "../model/manage.js";
+import { may } from "../model/rights.js";
 import { SELF } from "../model/self.js";
 import { count } from "../model/words.js";
 import { checkView, healthWord } from "../parts/check.js";
@@ -61,10 +62,11 @@ export function nodePage(page) {
             up,
             title: name,
             about: h("span", { class: "health-line" }, healthWord(health), copyable(Address, "the address")),
-            actions: [
+            actions: may("node", name) && [
               maintenanceButton({ node: name, address: Address }, owner, own.some(isMaintenance)),
               health === "critical" &&
                 owner !== "own" &&
+                (owner !== "elsewhere" || may("operator")) &&
                 h(
                   "button",
                   {

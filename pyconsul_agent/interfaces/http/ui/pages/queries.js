@@ -2,6 +2,7 @@
 
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { mayAny } from "../model/rights.js";
 import { domainOf, SELF } from "../model/self.js";
 import { copyable } from "../parts/copy.js";
 import { pageHead } from "../parts/page-head.js";
@@ -21,7 +22,7 @@ export function queriesPage(page) {
       title: "Prepared queries",
       about:
         "DNS names that are each answered by a rule: only healthy instances, the nearest ones, or another datacenter when all else fails.",
-      actions: h("a", { class: "button", href: to("queries", "create") }, "New query"),
+      actions: mayAny("query") && h("a", { class: "button", href: to("queries", "create") }, "New query"),
     }),
     whenThere(queries, () =>
       !queries.data.length

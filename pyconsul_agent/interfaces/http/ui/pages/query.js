@@ -6,6 +6,7 @@ import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
 import { QUERY_FIELDS } from "../model/forms.js";
+import { may } from "../model/rights.js";
 import { count } from "../model/words.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm, draftOf } from "../parts/document.js";
@@ -103,6 +104,8 @@ function knownQuery(page, id) {
           draft,
           redraw: page.redraw,
           action: "Save",
+          // A query without a name belongs to whoever knows its ID.
+          isReadOnly: Boolean(query.Name || query.Template?.Type) && !may("query", query.Name),
           save: (changed) => put(url`/v1/query/${id}`, changed),
           others: h(
             "button",

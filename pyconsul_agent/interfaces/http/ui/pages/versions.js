@@ -3,6 +3,7 @@
 import { keyUrl, put } from "../core/api.js";
 import { h } from "../core/view.js";
 import { whyUnknown } from "../model/journal.js";
+import { may } from "../model/rights.js";
 import { decode, readable } from "../model/value.js";
 import { bytes, number } from "../model/words.js";
 import { confirmed } from "../parts/dialog.js";
@@ -104,7 +105,7 @@ function versionLine(version, entry) {
       ? h(
           "button",
           { type: "button", class: "plain", onclick: () => void rollBack(version, entry) },
-          "Compare and roll back",
+          may("key", version.Key) ? "Compare and roll back" : "Compare",
           h("span", { class: "unseen" }, ` to index ${version.Index}`),
         )
       : h("span", { class: isPresent ? "tag" : "soft" }, words),
@@ -116,7 +117,9 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
   const [present, earlier] = [decode(entry?.Value ?? null), decode(Value)];
   const [before, after] = [readable(present), readable(earlier)];
   const isSure = await confirmed({
-    title: `Roll ${Key} back to index ${number(Index)}?`,
+    title: may("key", Key)
+      ? `Roll ${Key} back to index ${number(Index)}?`
+      : `From ${Key} back to index ${number(Index)}`,
     text: [
       before === null || after === null
         ? h(
@@ -127,7 +130,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
         : diffView(before, after),
       entry && entry.Flags !== Flags && h("p", null, `Its flags change from ${entry.Flags} to ${Flags}.`),
     ],
-    action: "Roll back",
+    action: may("key", Key) ? "Roll back" : "",
     isReview: true,
   });
   if (!isSure) return;

@@ -5,6 +5,7 @@ import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { forget, store } from "../model/access.js";
+import { may } from "../model/rights.js";
 import { confirmed } from "./dialog.js";
 import { attempt, notice } from "./notice.js";
 
@@ -53,14 +54,15 @@ export function accessForm({ kind, id, name, thing, page, state, fields, isFixed
   return h(
     "form",
     { class: "form", key: "form", onsubmit: save },
-    fields,
+    h("fieldset", { class: "form", disabled: !may("acl") }, fields),
     state.problem && h("p", { class: "problem", role: "alert" }, state.problem),
-    h(
-      "div",
-      { class: "actions" },
-      h("button", { type: "submit", class: "primary" }, id ? "Save" : `Create the ${kind}`),
-      id && !isFixed && h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete"),
-    ),
+    may("acl") &&
+      h(
+        "div",
+        { class: "actions" },
+        h("button", { type: "submit", class: "primary" }, id ? "Save" : `Create the ${kind}`),
+        id && !isFixed && h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete"),
+      ),
   );
 }
 

@@ -5,6 +5,7 @@ import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
 import { instanceHealth, isMaintenance, tally } from "../model/health.js";
 import { deregister, hasAgent, ownerOf } from "../model/manage.js";
+import { may } from "../model/rights.js";
 import { checkView, healthWord } from "./check.js";
 import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
@@ -82,12 +83,18 @@ export function instanceView(instance, { isOpen, onToggle, self, journal }) {
           h(
             "div",
             { class: "actions" },
-            maintenanceButton(
-              { node: Node.Node, address: Node.Address, service: Service.ID },
-              owner,
-              Checks.some((check) => isMaintenance(check) && check.ServiceID === Service.ID),
-            ),
-            h("button", { type: "button", class: "danger", onclick: () => void forget(instance, owner) }, "Deregister"),
+            may("service", Service.Service) &&
+              maintenanceButton(
+                { node: Node.Node, address: Node.Address, service: Service.ID },
+                owner,
+                Checks.some((check) => isMaintenance(check) && check.ServiceID === Service.ID),
+              ),
+            (may("service", Service.Service) || (owner !== "own" && may("node", Node.Node))) &&
+              h(
+                "button",
+                { type: "button", class: "danger", onclick: () => void forget(instance, owner) },
+                "Deregister",
+              ),
           ),
         ),
     ),

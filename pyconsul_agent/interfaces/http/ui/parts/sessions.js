@@ -3,6 +3,7 @@
 import { access, put, url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { may } from "../model/rights.js";
 import { duration } from "../model/words.js";
 import { confirmed } from "./dialog.js";
 import { attempt } from "./notice.js";
@@ -26,16 +27,17 @@ export function sessionLines({ data, error }, { withNode = false } = {}) {
         h("b", { title: session.ID }, session.Name || session.ID.slice(0, 8)),
         withNode && h("a", { href: to("nodes", session.Node, "lock-sessions") }, session.Node),
         h("span", { class: "soft" }, session.TTL && `TTL ${duration(Number.parseInt(session.TTL, 10))}`),
-        h(
-          "button",
-          {
-            type: "button",
-            class: "plain",
-            "aria-label": `End the session ${session.Name || session.ID}`,
-            onclick: () => void endSession(session),
-          },
-          "End",
-        ),
+        may("session", session.Node) &&
+          h(
+            "button",
+            {
+              type: "button",
+              class: "plain",
+              "aria-label": `End the session ${session.Name || session.ID}`,
+              onclick: () => void endSession(session),
+            },
+            "End",
+          ),
       ),
     ),
   );

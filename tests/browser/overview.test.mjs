@@ -1,0 +1,186 @@
+/** The overview and the timelines call nothing healthy that they have not seen to be. */
+
+import assert from "node:assert/strict";
+import { accessible, ask, browse, deregister, MARKUP, open, PHONE, register, settled, summaryOf } from "./browser.mjs";
+
+const lineOf = (page, hasText) => page.locator(".trouble", { hasText });
+const heading = (page, name) => page.getByRole("heading", { name, exact: true, level: 1 }).waitFor();
+
+/** A cluster in which nothing fails, but for the answers in `others`, by a part of their paths. */
+async function calm(page, others = {}) {
+  const answers = {
+    "health-summary": { json: summaryOf([{ Name: "web", Nodes: ["n"], Instances: 1 }]) },
+    "status/diagnosis": { json: { Servers: [], Findings: [] } },
+    changes: { json: { Index: 1, Changes: [], More: false, Since: { Time: new Date() } } },
+    ...others,
+  };
+  for (const part of Object.keys(answers))
+    await page.route(new RegExp(`/v1/.*${part}`), (route) => route.fulfill(answers[part]));
+  await open(page, "overview");
+  return answers;
+}
+
+/** A service on a node of its name, with a sidecar that declares these upstreams. */
+async function caller(name, ...upstreams) {
+  const Upstreams = upstreams.map((DestinationName, at) => ({ DestinationName, LocalBindPort: 9000 + at }));
+  await register(name, { Service: { Service: name } });
+  const Proxy = { DestinationServiceName: name, Upstreams };
+  await register(name, { Service: { Service: `${name}-proxy`, Kind: "connect-proxy", Port: 1, Proxy } });
+}
+
+browse(
+  "the overview names an upstream that is gone, also behind a redirect, and none that is redirected",
+  async (page) => {
+    for (const [Name, Service] of [
+      ["alias", "geoip"],
+      ["stray", "vanished"],
+    ])
+      await ask("/v1/config", "PUT", { Kind: "service-resolver", Name, Redirect: { Service } });
+    await caller("shop", "ledger", "alias", "stray");
+    await register("shop", { Service: { Service: "ledger" } });
+    await deregister("shop", { ServiceID: "ledger" });
+    await open(page, "overview");
+    await lineOf(page, /^ledgergone.*ledger on shop.*Upstream of shop$/).waitFor();
+    await lineOf(page, /^vanishedno instances.*Upstream of shop$/).waitFor();
+    assert.equal(await lineOf(page, /^(alias|stray)/).count(), 0);
+    await deregister("shop");
+    for (const name of ["alias", "stray"]) await ask(`/v1/config/service-resolver/${name}`, "DELETE");
+  },
+);
+
+browse("the overview names a service that was removed while it failed, and none that left in order", async (page) => {
+  for (const [name, Status] of [
+    ["reaped", "critical"],
+    ["retired", "passing"],
+  ])
+    await register("leaver", { Service: { Service: name }, Check: { Name: name, ServiceID: name, Status } });
+  await deregister("leaver");
+  await open(page, "overview");
+  await lineOf(page, /^reapedgone.*removed while it was critical/).waitFor();
+  assert.equal(await lineOf(page, /^retired/).count(), 0);
+});
+
+browse("the overview keeps a flapping service while it passes", async (page) => {
+  for (const Status of ["passing", "critical", "passing", "critical", "passing"])
+    await register("jittery", { Service: { Service: "jitter" }, Check: { Name: "up", ServiceID: "jitter", Status } });
+  await open(page, "overview");
+  await lineOf(page, /^jitterflappingpasses at the moment.*4 changes within 10 min/).waitFor();
+  await deregister("jittery");
+});
+
+browse("the overview puts causes before their victims, and counts a node's warning once", async (page) => {
+  await open(page, "overview");
+  await lineOf(page, "checkout → postgres").getByText("Orders go through cart").waitFor();
+  const names = await page.locator(".overview .trouble > div > :first-child").allTextContents();
+  const wanted = ["kafka", "payments", "checkout"];
+  assert.deepEqual(
+    names.filter((name) => wanted.includes(name)),
+    wanted,
+  );
+  assert.ok(names.indexOf("checkout → postgres") < names.indexOf("checkout"));
+  await lineOf(page, /^app-09/)
+    .getByRole("link", { name: "currency" })
+    .waitFor();
+  assert.equal(await page.locator(".fleet a.warning", { hasText: "currency" }).count(), 0);
+  await open(page, "services?health=trouble");
+  await page.locator(".row", { hasText: "payments" }).waitFor();
+  assert.equal(await page.locator(".row .main", { hasText: "currency" }).count(), 0);
+});
+
+browse("the overview names an upstream that the default denies", async (page) => {
+  const Upstreams = [{ Name: "db", Datacenter: "", Type: "service" }];
+  const services = ["web", "db"].map((Name) => ({ Name, Nodes: ["n"], Instances: 1 }));
+  const json = { ...summaryOf([{ ...services[0], Upstreams }, services[1]]), AllowsByDefault: false };
+  const answers = await calm(page, { "health-summary": { json }, "connect/intentions": { json: [] } });
+  await heading(page, "1 upstream is denied");
+  answers["connect/intentions"] = { status: 500, body: "out of order" };
+  await open(page, "overview");
+  await heading(page, "No check fails, but not everything is known");
+  await page.getByText("Whether every upstream can be reached is not known: out of order").waitFor();
+});
+
+browse("the overview shows the agent's findings first, and is not calm without them", async (page) => {
+  const answers = await calm(page);
+  await heading(page, "The only service is healthy");
+  const finding = { Kind: "disk", Node: "server2", Summary: MARKUP, Since: new Date(), Action: "Make room." };
+  answers["status/diagnosis"] = { json: { Servers: [], Findings: [{ ...finding, Severity: "warning" }] } };
+  await heading(page, "The cluster needs attention");
+  await page.getByRole("region", { name: "The cluster" }).getByText(MARKUP).waitFor();
+  assert.equal(await page.locator("main h2").first().textContent(), "The cluster");
+  await accessible(page);
+  for (const [answer, words] of [
+    [{ json: { Servers: [], Findings: [{ ...finding, Severity: "unknown" }] } }, "Make room."],
+    [{ status: 403, body: "Permission denied" }, "is not known: it needs agent:read"],
+  ]) {
+    answers["status/diagnosis"] = answer;
+    await open(page, "overview");
+    await heading(page, "No check fails, but not everything is known");
+    await page.getByText(words).waitFor();
+    assert.doesNotMatch(await page.locator("main").innerText(), /Every check passes/);
+  }
+});
+
+browse("the overview is not calm on an old answer", async (page) => {
+  const answers = await calm(page);
+  await heading(page, "The only service is healthy");
+  answers["health-summary"] = { status: 500, body: "rpc error: timeout" };
+  await heading(page, "The present health is not known");
+});
+
+browse("the plots have scales, and their title is the time that they span", async (page) => {
+  const now = Math.floor(Date.now() / 10_000) * 10;
+  const point = { Leader: "server1", Term: 1, Commits: 1, CommitMeanMs: 2, CommitMaxMs: 130, LoopLagMs: 1 };
+  const Points = Array.from({ length: 30 }, (_, at) => ({ ...point, Time: now - 300 + at * 10 }));
+  await page.route("**/*-history*", (route) => route.fulfill({ json: { Node: "server1", Points } }));
+  await open(page, "overview");
+  const marks = page.getByRole("region", { name: "The last 5 min" }).locator(".scale span");
+  await marks.first().waitFor();
+  assert.deepEqual(await marks.allTextContents(), ["200 ms", "0", "10 ms", "0"]);
+});
+
+browse("a phone shows the whole reason of a failure", async (page) => {
+  await page.setViewportSize(PHONE.viewport);
+  await open(page, "overview");
+  await page.getByText("card-network: connection refused").waitFor();
+  const cut = await page
+    .locator(".output")
+    .evaluateAll((all) => all.filter((line) => line.scrollWidth > line.clientWidth).length);
+  assert.equal(cut, 0);
+});
+
+browse(
+  "a timeline asks for its nodes when other checks fill the journal, and says how far it knows them",
+  async (page) => {
+    for (const Status of ["passing", "critical", "passing"])
+      await register("quiet", { Service: { Service: "still" }, Check: { Name: "disk", Status } });
+    const Time = new Date(Date.now() + 1000).toISOString();
+    const noise = { Index: 1e8, Time, Kind: "check", Op: "set", Node: "x", CheckID: "x", Status: "warning" };
+    const cut = (route) => route.fulfill({ json: { Index: 1e9, More: true, Since: { Time }, Changes: [noise] } });
+    await page.route(/\/v1\/changes\?kind=check&newest/, cut);
+    await open(page, "services/still/timeline");
+    await page.locator(".lanes li", { hasText: "Node quiet" }).waitFor();
+    await page.route(/\/v1\/changes\?kind=check&node/, cut);
+    await open(page, "services/still/timeline");
+    await page.getByText("the checks of 1 node only back to").waitFor();
+    await page.locator(`.calm time[datetime="${Time}"]`).waitFor();
+    await deregister("quiet");
+  },
+);
+
+browse("no page prints the password of a URL", async (page) => {
+  const HTTP = "http://user:ti@ger@127.0.0.1:1/up";
+  const Check = {
+    Name: "Up",
+    Status: "critical",
+    Output: `no answer from ${HTTP}`,
+    Definition: { HTTP, Interval: "1h" },
+  };
+  await register("guarded", { Check });
+  for (const path of ["overview", "nodes/guarded/health-checks"]) {
+    await open(page, path);
+    await page.getByText("from http://user:***@127.0.0.1:1/up").first().waitFor();
+    await settled(page);
+    assert.doesNotMatch(await page.content(), /ger@/);
+  }
+  await deregister("guarded");
+});
