@@ -221,10 +221,29 @@ browse("a node without an agent shows what its checks expect, and that nobody ru
     Check: { Name: "Up", Status: "critical", Output, Definition },
   });
   await open(page, "nodes/outside/health-checks");
-  await page.getByText("No agent has external_checks enabled").waitFor();
+  await page.getByText("Nobody runs this check: ").waitFor();
   await page.getByText("expects status 200 or 401, ok = true").waitFor();
   await page.locator(".check b.problem", { hasText: "got 503" }).waitFor();
   await deregister("outside");
+});
+
+browse("an external check tells who ran it last, and passes only while somebody runs it", async (page) => {
+  const Check = { Name: "Up", ServiceID: "far", Status: "passing", Definition: { TCP: "127.0.0.1:1", Interval: "1h" } };
+  await register("afar", { Service: { Service: "far" }, Check });
+  await open(page, "services/far/instances");
+  await page.locator("summary").getByText("unknown").waitFor();
+  await page.locator(".check", { hasText: "Nobody runs this check" }).getByText("unknown").waitFor();
+  const [run] = await ask("/v1/health/external?node=afar");
+  const LastRun = new Date().toISOString();
+  let answer = { json: [{ ...run, State: "running", Agent: "server2", LastRun, LastRunBy: "server2" }] };
+  await page.route("**/v1/health/external*", (route) => route.fulfill(answer));
+  await open(page, "services/far/instances");
+  await page.locator("p", { hasText: "by server2" }).locator(`time[datetime="${LastRun}"]`).waitFor();
+  await page.locator(".check").getByText("passing").waitFor();
+  answer = { status: 501, body: "the servers do not tell" };
+  await open(page, "services/far/instances");
+  await page.getByText("Who runs it is not known: the servers do not tell.").waitFor();
+  await deregister("afar");
 });
 
 browse("behind a thousand changes of other checks, the time is still found", async (page) => {

@@ -1,6 +1,6 @@
 /** One node: its checks and services, how far the others are, and who holds locks from here. */
 
-import { access, url } from "../core/api.js";
+import { url } from "../core/api.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
@@ -20,15 +20,13 @@ import { distanceChart } from "../parts/distance-chart.js";
 import { maintenanceButton } from "../parts/maintenance.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
+import { Runs } from "../parts/runs.js";
 import { sessionLines } from "../parts/sessions.js";
 import { sinceView } from "../parts/since.js";
 import { hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
 
 /** @typedef {import("../model/types.js").NodeDump} NodeDump */
-
-/** One key for each agent that runs the checks of such nodes. */
-const RUNNERS = "/v1/kv/_external-checks/?recurse";
 
 /** @type {import("../core/page.js").PageMaker} */
 export function nodePage(page) {
@@ -42,8 +40,7 @@ export function nodePage(page) {
   const journal = new Journal(page, node, `node=${encodeURIComponent(name)}`);
   /** @type {{ span?: string }} */
   const state = {};
-  /** @type {import("../core/live.js").Live | undefined} Of a node without an agent only. */
-  let runners;
+  const ofNode = new Runs(page, `node=${encodeURIComponent(name)}`);
 
   const up = { href: to("nodes"), label: "Nodes" };
   return () => [
@@ -56,7 +53,7 @@ export function nodePage(page) {
         const own = Checks.filter((check) => !check.ServiceID).sort(byUrgency);
         const health = instanceHealth(own);
         const owner = ownerOf(name, Checks, agent.data);
-        if (Meta?.["external-node"] === "true") runners ??= page.watch(RUNNERS, { every: 15_000 });
+        const runs = owner === "external" ? ofNode : undefined;
         return [
           pageHead({
             up,
@@ -90,12 +87,12 @@ export function nodePage(page) {
                 "section",
                 { "aria-labelledby": "checks" },
                 h("h2", { id: "checks" }, "Health checks"),
-                runners && runnersView(runners),
+                runs?.nodeView(),
                 own.length
                   ? h(
                       "ul",
                       { class: "checks" },
-                      own.map((check) => checkView(check, journal)),
+                      own.map((check) => checkView(check, journal, { runs })),
                     )
                   : h("p", { class: "soft" }, "This node has no checks of its own."),
               ),
@@ -133,20 +130,6 @@ export function nodePage(page) {
       agent,
     ),
   ];
-}
-
-/** Who runs the checks of a node that has no agent. @param {import("../core/live.js").Live} runners */
-function runnersView({ data, error, isFiltered }) {
-  const running = (data ?? []).filter((/** @type {import("../model/types.js").Entry} */ key) => key.Session).length;
-  const isNone = !running && !isFiltered && !access.isClosed && (data || error?.trouble === "missing");
-  return h(
-    "p",
-    { class: isNone ? "problem" : "soft" },
-    "This node has no agent. ",
-    isNone
-      ? "No agent has external_checks enabled, so its checks may be out of date."
-      : `Its HTTP and TCP checks are run by ${running ? count(running, "agent") : "the agents"} with external_checks.`,
-  );
 }
 
 /** @param {NodeDump} node @param {import("../model/fleet.js").Fleet} fleet @param {Journal} journal */

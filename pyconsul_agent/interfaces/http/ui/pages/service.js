@@ -18,6 +18,7 @@ import { intentionLine } from "../parts/intention-line.js";
 import { behindView, GATEWAYS, neighborsView } from "../parts/mesh.js";
 import { pageHead, tabs } from "../parts/page-head.js";
 import { reachView } from "../parts/reach.js";
+import { Runs } from "../parts/runs.js";
 import { searchField } from "../parts/search.js";
 import { empty, emptyList, hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
@@ -126,7 +127,11 @@ function instancesTab(page, { name, summary, agent, journal }) {
 
 /** @param {Page} page @param {Live} agent @param {Journal} journal */
 function instanceList(page, agent, journal) {
-  const [, , node = "", id = ""] = page.route.rest;
+  const [name, , node = "", id = ""] = page.route.rest;
+  const runs = new Runs(
+    page,
+    `filter=${encodeURIComponent(`ServiceID == "" or ServiceName == ${JSON.stringify(name)}`)}`,
+  );
   /** What somebody opened or closed by hand. @type {Map<string, boolean>} */
   const opened = new Map(node ? [[`${node} ${id}`, true]] : []);
   const state = { search: "", shown: PAGE };
@@ -151,6 +156,7 @@ function instanceList(page, agent, journal) {
             isOpen: opened.get(key) ?? (instanceHealth(instance.Checks) !== "passing" || all.length === 1),
             onToggle: (isOpen) => (opened.set(key, isOpen), page.redraw()),
             self: agent.data,
+            runs,
             journal,
           });
         }),

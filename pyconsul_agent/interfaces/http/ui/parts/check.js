@@ -4,6 +4,7 @@ import { h } from "../core/view.js";
 import { healthOf, tally } from "../model/health.js";
 import { firstLine, withoutPasswords } from "../model/words.js";
 import { healthColumns } from "./health-columns.js";
+import { targetOf } from "./runs.js";
 import { sinceView } from "./since.js";
 
 /** How the output of an HTTP check begins; in one line the room goes to what came of it. */
@@ -35,44 +36,47 @@ export function checkLine(check, instance, { isNamed = false } = {}) {
 /**
  * @param {import("../model/types.js").Check} check
  * @param {import("../model/journal.js").Journal} journal
- * @param {boolean} [isOfSidecar]
+ * @param {{ isOfSidecar?: boolean, runs?: import("./runs.js").Runs }} [options] `runs` where the node has no agent
  */
-export function checkView(check, journal, isOfSidecar = false) {
+export function checkView(check, journal, { isOfSidecar = false, runs } = {}) {
   const health = healthOf(check);
+  const isUnknown = health === "passing" && runs?.isUnattended(check);
   return h(
     "li",
     { key: `${check.Node} ${check.CheckID}`, class: "check" },
-    healthColumns(tally([health]), { isQuiet: true }),
+    isUnknown ? h("b", { "aria-hidden": "true" }, "?") : healthColumns(tally([health]), { isQuiet: true }),
     h(
       "h3",
       null,
       check.Name || check.CheckID,
       isOfSidecar && h("span", { class: "tag" }, "sidecar"),
-      healthWord(health),
+      isUnknown ? h("span", { class: "word unknown" }, "unknown") : healthWord(health),
       health !== "passing" && sinceView(journal.since(check)),
       h("small", null, [check.Type, check.Interval && `every ${check.Interval}`].filter(Boolean).join(", ")),
     ),
-    definitionView(check.Definition ?? {}),
+    definitionView(check),
+    runs?.checkView(check),
     check.Notes && h("p", null, withoutPasswords(check.Notes)),
     check.Output &&
       h("pre", { tabindex: check.Output.length > 1500 ? 0 : null }, outputView(withoutPasswords(check.Output))),
   );
 }
 
-/** What a check of the catalog asks and expects. @param {NonNullable<import("../model/types.js").Check["Definition"]>} definition */
-function definitionView({ HTTP, TCP, Expect }) {
+/** What a check of the catalog asks and expects. @param {import("../model/types.js").Check} check */
+function definitionView(check) {
+  const [target, Expect] = [targetOf(check), check.Definition?.Expect];
   const expected = [
     Expect?.Status?.length && `status ${Expect.Status.join(" or ")}`,
     Expect?.Body && `a body that matches ${Expect.Body}`,
     ...Object.entries(Expect?.JSON ?? {}).map(([path, value]) => `${path} = ${JSON.stringify(value)}`),
   ].filter(Boolean);
   return (
-    (HTTP || TCP) &&
+    target &&
     h(
       "p",
       { class: "soft" },
       "Asks ",
-      h("code", null, withoutPasswords(HTTP || TCP || "")),
+      h("code", null, withoutPasswords(target)),
       expected.length > 0 && `, expects ${expected.join(", ")}`,
     )
   );

@@ -28,13 +28,14 @@ export function addressOf({ Node, Service }) {
 /**
  * @param {Instance} instance
  * @param {{ isOpen: boolean, onToggle: (isOpen: boolean) => void,
- *   self?: import("../model/self.js").Self, journal: import("../model/journal.js").Journal }} options `self` is the agent
- *   that serves this page
+ *   self?: import("../model/self.js").Self, journal: import("../model/journal.js").Journal,
+ *   runs: import("./runs.js").Runs }} options `self` is the agent that serves this page
  */
-export function instanceView(instance, { isOpen, onToggle, self, journal }) {
+export function instanceView(instance, { isOpen, onToggle, self, journal, runs }) {
   const { Node, Service, Checks } = instance;
   const health = instanceHealth(Checks);
   const owner = ownerOf(Node.Node, Checks, self);
+  const isUnknown = health === "passing" && owner === "external" && Checks.some((check) => runs.isUnattended(check));
   return h(
     "li",
     { key: `${Node.Node} ${Service.ID}` },
@@ -53,7 +54,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal }) {
         h("b", null, Service.ID),
         h("span", { class: "soft" }, Node.Node),
         h("code", null, addressOf(instance)),
-        healthWord(health),
+        isUnknown ? h("span", { class: "word unknown" }, "unknown") : healthWord(health),
       ),
       isOpen &&
         h(
@@ -64,7 +65,12 @@ export function instanceView(instance, { isOpen, onToggle, self, journal }) {
             { class: "checks" },
             [...Checks]
               .sort(byUrgency)
-              .map((check) => checkView(check, journal, Boolean(check.ServiceID) && check.ServiceID !== Service.ID)),
+              .map((check) =>
+                checkView(check, journal, {
+                  isOfSidecar: Boolean(check.ServiceID) && check.ServiceID !== Service.ID,
+                  runs: owner === "external" ? runs : undefined,
+                }),
+              ),
           ),
           !Checks.length && h("p", { class: "soft" }, "No checks: it counts as healthy as long as it is registered."),
           h(

@@ -1,0 +1,76 @@
+/** The checks of nodes without an agent: who runs each and when it last ran, or that nobody does. */
+
+import { h } from "../core/view.js";
+import { idOf } from "../model/journal.js";
+import { count, sentence } from "../model/words.js";
+import { timeView } from "./since.js";
+
+/**
+ * @typedef {import("../model/types.js").Check} Check
+ * @typedef {import("../model/types.js").Run} Run
+ */
+
+export class Runs {
+  /** @type {import("../core/live.js").Live | undefined} */
+  #source;
+  #page;
+  #which;
+
+  /** @param {import("../core/page.js").Page} page @param {string} which `node=…` or `filter=…` */
+  constructor(page, which) {
+    [this.#page, this.#which] = [page, which];
+  }
+
+  /** Asked for only when a page has such a check. */
+  get #asked() {
+    return (this.#source ??= this.#page.watch(`/v1/health/external?${this.#which}`, { every: 15_000 }));
+  }
+
+  /** @returns {Run[]} */
+  get #all() {
+    return this.#asked.error ? [] : (this.#asked.data ?? []);
+  }
+
+  /** @param {Check} check */
+  #of(check) {
+    return this.#all.find((run) => idOf(run) === idOf(check));
+  }
+
+  /** Whether its status means nothing. @param {Check} check */
+  isUnattended(check) {
+    return this.#of(check)?.State === "unattended";
+  }
+
+  /** @param {Check} check */
+  checkView(check) {
+    const { error } = this.#asked;
+    if (error)
+      return targetOf(check) && h("p", { class: "soft" }, sentence(`Who runs it is not known: ${error.message}`));
+    const run = this.#of(check);
+    if (!run) return null;
+    const last = run.LastRun && ["Last run at ", timeView(Date.parse(run.LastRun)), ` by ${run.LastRunBy}.`];
+    if (run.State === "unattended")
+      return h("p", null, h("b", { class: "problem" }, sentence(`Nobody runs this check: ${run.Reason}`)), " ", last);
+    const present =
+      run.State === "unknown"
+        ? `${run.Agent} has reported no run of it. `
+        : run.Agent !== run.LastRunBy && `${run.Agent} runs it. `;
+    return h("p", { class: "soft" }, present, last);
+  }
+
+  /** For the head of a node's checks. */
+  nodeView() {
+    const idle = this.#all.filter((run) => run.State === "unattended").length;
+    return h(
+      "p",
+      { class: idle ? "problem" : "soft" },
+      "This node has no agent.",
+      idle > 0 && ` ${count(idle, "check")} of it and its services may be out of date.`,
+    );
+  }
+}
+
+/** What a check of the catalog asks; empty if it has no definition. @param {Check} check */
+export function targetOf({ Definition: { HTTP, TCP, GRPC, UDP } = {} }) {
+  return HTTP || TCP || GRPC || UDP || "";
+}
