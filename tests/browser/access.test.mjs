@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { generateKeyPairSync, sign } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
-import { MARKUP, accessible, ask, browse, management, open as openAt, secured, visit } from "./browser.mjs";
+import { MARKUP, accessible, ask, guarded, management, open as openAt, secured, visit } from "./browser.mjs";
 
 const open = (page, path) => openAt(page, path, secured);
 const manage = (path, method, body) => ask(`/v1/${path}`, method, body, secured);
@@ -34,15 +34,6 @@ await manage("acl/policy", "PUT", { Name: "motd", Rules: 'key "motd" { policy = 
 await manage("acl/role", "PUT", { Name: "readers", Policies: [{ Name: "motd" }] });
 const reader = await manage("acl/token", "PUT", { Description: "reader", Roles: [{ Name: "readers" }] });
 const doomed = await manage("acl/token", "PUT", { Description: "doomed", Roles: [{ Name: "readers" }] });
-
-/** Logged in unless `secret` is empty. */
-function guarded(name, use, secret = management) {
-  browse(name, async (page) => {
-    await page.goto(`${secured}/ui/mark.svg`);
-    await page.evaluate((given) => sessionStorage.setItem("consul:token", given), secret);
-    await use(page);
-  });
-}
 
 guarded("the pages of access are accessible", async (page) => {
   for (const path of [
@@ -299,6 +290,7 @@ const WITH_BUTTONS = [
   ...["kv", "kv/trial/theirs/", "kv/trial/theirs/a/edit", "services/db/instances", "nodes/n", "intentions", "config"],
   ...[
     "config/service-resolver/web",
+    "history",
     "queries",
     `queries/${query.ID}`,
     "acls/tokens",

@@ -66,6 +66,8 @@ browse("markup in every field stays text on every page", async (page) => {
     "intentions/markup:web",
     "config",
     "config/proxy-defaults/global",
+    "history",
+    `history?kind=kv&about=${name(MARKUP)}&since=${name(MARKUP)}&actor=${name(MARKUP)}`,
     "queries",
     `queries/${query.ID}`,
   ];

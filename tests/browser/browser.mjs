@@ -87,6 +87,15 @@ export function browse(name, use, options = undefined) {
   ]);
 }
 
+/** A test at the agent with ACLs, logged in unless `secret` is empty. */
+export function guarded(name, use, secret = management) {
+  browse(name, async (page) => {
+    await page.goto(`${secured}/ui/mark.svg`);
+    await page.evaluate((given) => sessionStorage.setItem("consul:token", given), secret);
+    await use(page);
+  });
+}
+
 async function newPage(options) {
   // A button that is still changing its color has no contrast to speak of.
   const context = await browser.newContext({ viewport: DESK, locale: "en-GB", reducedMotion: "reduce", ...options });

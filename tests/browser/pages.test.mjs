@@ -26,6 +26,9 @@ const PAGES = [
   "config/create",
   "queries",
   "queries/create",
+  "history",
+  "history?kind=config&type=service-intentions",
+  `history?at=${new Date().toISOString()}`,
   "acls/tokens",
   "nowhere",
 ];

@@ -7,6 +7,7 @@ import { Page } from "./core/page.js";
 import { follow, go, route, toDatacenter } from "./core/route.js";
 import { token } from "./core/token.js";
 import { draw, h } from "./core/view.js";
+import { forgetActors, onActors } from "./model/actors.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
 import { forgetRights, onRights } from "./model/rights.js";
 import { LEADER } from "./model/self.js";
@@ -102,9 +103,11 @@ onConnection(() => {
   if (!connection.isLost) notice("The agent answers again.");
 });
 onRights(() => page?.redraw());
+onActors(() => page?.redraw());
 onLogin(() => {
   forgetAll();
   forgetRights();
+  forgetActors();
   startFrame();
   shown = "";
   show();

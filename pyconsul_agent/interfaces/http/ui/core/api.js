@@ -71,8 +71,8 @@ async function exchange(path, { method = "GET", body, signal }) {
   access.isClosed = answer.headers.get("X-Consul-Default-Acl-Policy") === "deny";
   const index = Number(answer.headers.get("X-Consul-Index") ?? 0);
   const isJson = answer.headers.get("Content-Type")?.startsWith("application/json");
-  // 429 is autopilot's way to say "not healthy", with a body like any other.
-  if (answer.ok || (answer.status === 429 && isJson)) {
+  // 429 is autopilot's way to say "not healthy", and 409 a rollback's to say "not possible", with a body like any other.
+  if (answer.ok || ([409, 429].includes(answer.status) && isJson)) {
     const isFiltered = answer.headers.has("X-Consul-Results-Filtered-By-Acls");
     return { data: isJson ? parsed(withExactFlags(path, text)) : text, index, size: text.length, isFiltered };
   }

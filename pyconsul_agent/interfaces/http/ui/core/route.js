@@ -28,6 +28,12 @@ export function toDatacenter(dc, ...parts) {
   return base + [dc, ...parts].map(encodeURIComponent).join("/");
 }
 
+/** The address of the history with these filters. @param {Record<string, string>} filters */
+export function toHistory(filters) {
+  const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value));
+  return to("history") + (query.size ? `?${query}` : "");
+}
+
 /**
  * A key's address keeps its slashes, as Consul's does.
  * @param {string} key

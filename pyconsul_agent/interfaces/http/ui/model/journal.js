@@ -10,8 +10,11 @@ import { sentence } from "./words.js";
  * @typedef {{ at: number, isExact: boolean, isFlapping: boolean }} Since not exact: at that time it was so already
  */
 
+export const CHANGES = "/v1/changes";
 const ROWS_MAX = 1000;
-const EVERY = { every: 15_000 };
+/** News makes it ask at once, so this is only for what ages out of the journal. */
+const EVERY = { every: 300_000 };
+const CLOCK_MS = 15_000;
 /** Nodes that one page asks about one by one, when a busy journal's latest rows do not reach back far enough. */
 const NODES_MAX = 12;
 /** A check flaps when its status changes so often within that time. */
@@ -23,10 +26,12 @@ export class Rows {
   constructor({ Changes, Since, More, Index }) {
     this.index = Index;
     const all = (Changes ?? []).map((change) => ({ ...change, at: Date.parse(change.Time) }));
+    /** Oldest first. @type {Row[]} */
+    this.all = all;
     this.isCut = More;
     /** Nothing is known of the time before. */
     this.from = this.isCut ? (all[0]?.at ?? Date.now()) : Date.parse(Since.Time);
-    /** Oldest first, without those of a check that changed only its definition. @type {Row[]} */
+    /** Without those of a check that changed only its definition. @type {Row[]} */
     this.rows = all.filter((row) => row.Kind !== "check" || row.Op === "delete" || row.Status !== row.PreviousStatus);
     this.byCheck = Map.groupBy(
       this.rows.filter((row) => row.Kind === "check"),
@@ -39,7 +44,7 @@ export class Rows {
 const read = new WeakMap();
 
 /** @param {import("../core/live.js").Live | undefined} source */
-function rowsOf(source) {
+export function rowsOf(source) {
   if (!source?.data) return null;
   const rows = read.get(source.data) ?? new Rows(source.data);
   read.set(source.data, rows);
@@ -57,6 +62,8 @@ export class Journal {
   #own;
   /** @type {import("../core/live.js").Live | undefined} */
   #registrations;
+  /** @type {import("../core/live.js").Live | undefined} */
+  #rulings;
 
   /**
    * @param {import("../core/page.js").Page} page
@@ -76,7 +83,7 @@ export class Journal {
         known = moves.data;
       }),
     );
-    const clock = setInterval(page.redraw, EVERY.every);
+    const clock = setInterval(page.redraw, CLOCK_MS);
     page.onStop(() => clearInterval(clock));
   }
 
@@ -93,6 +100,30 @@ export class Journal {
   /** The latest changes of all service instances. */
   get registrations() {
     return rowsOf((this.#registrations ??= this.#watch("kind=service")));
+  }
+
+  /**
+   * The latest change of the intentions that decide about a connection, or would if they were there.
+   * @param {string} source
+   * @param {string} destination
+   * @param {import("./types.js").Intention | null} deciding
+   */
+  lastRuling(source, destination, deciding) {
+    this.#rulings ??= this.#page.watch(
+      changesPath({ kind: "config", type: "service-intentions", newest: true, limit: ROWS_MAX }),
+      { every: CLOCK_MS },
+    );
+    const byPrecedence = [destination, "*"].flatMap((to) => [source, "*"].map((from) => [from, to]));
+    const place = byPrecedence.findIndex(
+      ([from, to]) => from === deciding?.SourceName && to === deciding.DestinationName,
+    );
+    const pairs = byPrecedence.slice(0, place + 1 || undefined);
+    return rowsOf(this.#rulings)?.all.findLast(({ Name, Fields }) =>
+      pairs.some(
+        ([from, to]) =>
+          to === Name && Fields?.some((field) => field.Name === `Sources.${from}` && field.Old !== field.New),
+      ),
+    );
   }
 
   /** Whether a question has had no answer yet, not even a refusal. */
@@ -145,8 +176,37 @@ export class Journal {
 
   /** @param {string} which */
   #watch(which) {
-    return this.#page.watch(`/v1/changes?${which}&newest&limit=${ROWS_MAX}`, EVERY);
+    return this.#page.watch(`${CHANGES}?${which}&newest&limit=${ROWS_MAX}`, EVERY);
   }
+}
+
+/** The path of a question to the journal; a parameter without a value is left out. @param {Record<string, string | number | boolean | string[]>} parameters */
+export function changesPath(parameters) {
+  const pairs = Object.entries(parameters).flatMap(([name, values]) =>
+    [values]
+      .flat()
+      .filter(Boolean)
+      .map((value) => [name, value === true ? "" : String(value)]),
+  );
+  return `${CHANGES}?${new URLSearchParams(pairs)}`;
+}
+
+/**
+ * Changes that are asked for again when `moves` has news.
+ * @param {import("../core/page.js").Page} page
+ * @param {string} path
+ * @param {import("../core/live.js").Live} moves
+ */
+export function watchChanges(page, path, moves) {
+  const source = page.watch(path, { every: 60_000 });
+  let known = moves.data;
+  page.onStop(
+    moves.listen(() => {
+      if (known !== undefined) source.hurry();
+      known = moves.data;
+    }),
+  );
+  return source;
 }
 
 /** Why a question to the journal has no answer, as a sentence. @param {import("../core/live.js").Live} source */

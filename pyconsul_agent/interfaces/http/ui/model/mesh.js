@@ -13,8 +13,9 @@ import { decidedBy, isDeniedByDefault } from "./intentions.js";
  * @typedef {import("./types.js").Neighbor} Row
  * @typedef {"allowed" | "denied" | "partly" | "unknown"} Verdict "partly": by the path, method or header of a request
  * @typedef {{ key: string, name: string, service?: import("./fleet.js").ServiceHealth, note: string, verdict: Verdict,
- *   isAbsent?: boolean, isPossible?: boolean }} Neighbor `note` says why there is no `service`; absent: it surely has no
- *   instance; possible: nobody names this call, but a transparent proxy could make it
+ *   isAbsent?: boolean, isPossible?: boolean, intention?: import("./types.js").Intention | null }} Neighbor `note` says why
+ *   there is no `service`; `intention` decides about an upstream; absent: it surely has no instance;
+ *   possible: nobody names this call, but a transparent proxy could make it
  */
 
 const EVERY = { every: 15_000 };
@@ -104,7 +105,12 @@ export function watchMesh(page, name, summary, intentions) {
       isLoading,
       error: topology?.data ? null : topology?.error,
       isFiltered: Boolean(topology?.data?.FilteredByACLs),
-      upstreams: isLoading ? [] : worstFirst(upstreamsOf(topology?.data?.Upstreams ?? [])),
+      upstreams: isLoading
+        ? []
+        : worstFirst(upstreamsOf(topology?.data?.Upstreams ?? [])).map((each) => ({
+            ...each,
+            intention: decidedBy(name, each.name, intentions.data ?? []),
+          })),
       downstreams: isLoading ? [] : worstFirst(downstreamsOf(topology?.data?.Downstreams ?? [])),
     };
   };

@@ -6,6 +6,7 @@ import { inWords, total } from "../model/health.js";
 import { hrefOf } from "../model/intentions.js";
 import { FLAPPING } from "../model/journal.js";
 import { count, duration, number } from "../model/words.js";
+import { rulingView } from "../parts/change.js";
 import { checkLine, healthWord } from "../parts/check.js";
 import { DENIED } from "../parts/mesh.js";
 import { flappingTag, sinceView, timeView } from "../parts/since.js";
@@ -45,7 +46,8 @@ export function attentionView(all, fleet, journal, state) {
 /** @param {Cause} cause @param {Fleet} fleet @param {Journal} journal */
 function causeView(cause, fleet, journal) {
   if (cause.kind === "gone") return goneView(cause);
-  if (cause.kind === "denied") return deniedView(cause);
+  if (cause.kind === "denied")
+    return [deniedView(cause), rulingView(journal.lastRuling(cause.source, cause.destination, cause.intention))];
   if (cause.kind === "flapping") return flappingView(cause);
   const { name, health, checks } = cause;
   const service = cause.kind === "service" ? cause.service : undefined;

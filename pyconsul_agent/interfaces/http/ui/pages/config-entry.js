@@ -6,7 +6,9 @@ import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
 import { CONFIG_FIELDS } from "../model/forms.js";
+import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { mayWriteEntry } from "../model/rights.js";
+import { commitsView, reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm, draftOf } from "../parts/document.js";
 import { attempt } from "../parts/notice.js";
@@ -20,6 +22,7 @@ import { CONFIG, KINDS } from "./config.js";
 const FIXED_NAMES = { "proxy-defaults": "global", mesh: "mesh" };
 /** @type {import("../parts/fields.js").Field} */
 const NAME = { path: "Name", label: "Service or gateway", kind: "service", required: true };
+const VERSIONS_MAX = 20;
 const UP = () => ({ href: to("config"), label: "Config entries" });
 
 /** @type {import("../core/page.js").PageMaker} */
@@ -81,6 +84,11 @@ function knownEntry(page, kind, name) {
   page.title = name;
   const source = page.watch(url`/v1/config/${kind}/${name}`);
   const names = serviceNames(page);
+  const past = watchChanges(
+    page,
+    changesPath({ kind: "config", type: kind, name, newest: true, limit: VERSIONS_MAX }),
+    source,
+  );
   let index = 0;
   let draft = draftOf({});
   return () => [
@@ -103,6 +111,14 @@ function knownEntry(page, kind, name) {
         others: h("button", { type: "button", class: "danger", onclick: () => void forget(kind, name) }, "Delete"),
       });
     }),
+    source.data !== undefined &&
+      h(
+        "section",
+        { class: "versions", "aria-labelledby": "versions", key: "versions" },
+        h("h2", { id: "versions" }, "Versions"),
+        commitsView(rowsOf(past)?.all ?? []),
+        h("p", { class: "soft" }, reachWords(past, !rowsOf(past)?.all.length)),
+      ),
   ];
 }
 

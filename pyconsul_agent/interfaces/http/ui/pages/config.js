@@ -1,6 +1,6 @@
 /** Config entries, by kind. */
 
-import { to } from "../core/route.js";
+import { to, toHistory } from "../core/route.js";
 import { h } from "../core/view.js";
 import { mayAny } from "../model/rights.js";
 import { count } from "../model/words.js";
@@ -32,9 +32,11 @@ export function configPage(page) {
     pageHead({
       title: "Config entries",
       about: "How the service mesh treats its services.",
-      actions:
+      actions: [
+        h("a", { class: "button", href: toHistory({ kind: "config" }) }, "Changes"),
         mayAny("service", "intention", "mesh") &&
-        h("a", { class: "button", href: to("config", "create") }, "New entry"),
+          h("a", { class: "button", href: to("config", "create") }, "New entry"),
+      ],
     }),
     whenThere(entries, () => {
       /** @type {Map<string, ConfigEntry[]>} */

@@ -18,7 +18,7 @@ import { notice } from "../parts/notice.js";
 import { endSession } from "../parts/sessions.js";
 import { empty, whenThere } from "../parts/states.js";
 import { crumbs } from "./crumbs.js";
-import { watchVersions } from "./versions.js";
+import { UNLESS_KEPT, watchVersions } from "./versions.js";
 
 /**
  * @typedef {import("../model/types.js").Entry} Entry
@@ -274,7 +274,7 @@ async function forget(entry, isKept) {
         ? "Somebody holds a lock on it. Whoever waits for the lock may take it at once."
         : isKept
           ? "Its value stays among its versions for as long as the journal keeps it."
-          : "This cannot be taken back.",
+          : UNLESS_KEPT,
     ),
     action: "Delete the key",
   });

@@ -4,6 +4,7 @@ import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { inWords, needsAttention } from "../model/health.js";
 import { count } from "../model/words.js";
+import { rulingView } from "../parts/change.js";
 import { checkLine, healthWord } from "../parts/check.js";
 import { DENIED, neighborName } from "../parts/mesh.js";
 import { sinceView, unknownTimes } from "../parts/since.js";
@@ -46,7 +47,10 @@ export function findingsView(name, fleet, upstreams, journal) {
         own.map((instance) => instanceLine(instance, journal)),
         "instance",
       ),
-      some(cut.map(cutLine), "unreachable upstream"),
+      some(
+        cut.map((upstream) => cutLine(name, upstream, journal)),
+        "unreachable upstream",
+      ),
       some(
         failing.map(({ service, through }) => upstreamLine(service, through, journal)),
         "failing upstream",
@@ -74,8 +78,8 @@ function instanceLine(instance, journal) {
   );
 }
 
-/** @param {import("../model/mesh.js").Neighbor} upstream */
-function cutLine(upstream) {
+/** @param {string} caller @param {import("../model/mesh.js").Neighbor} upstream @param {Journal} journal */
+function cutLine(caller, upstream, journal) {
   const words = [upstream.verdict === "denied" && DENIED, upstream.isAbsent && upstream.note].filter(Boolean);
   return h(
     "li",
@@ -86,6 +90,7 @@ function cutLine(upstream) {
       h("span", null, "Upstream ", neighborName(upstream, "instances")),
       h("span", { class: "word critical" }, words.join(", ")),
     ),
+    upstream.verdict === "denied" && rulingView(journal.lastRuling(caller, upstream.name, upstream.intention ?? null)),
   );
 }
 

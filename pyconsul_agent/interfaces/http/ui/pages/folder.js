@@ -1,53 +1,92 @@
-/** A folder of keys: how much is in it, and what one can do with all of it. */
+/** A folder of keys: how much is in it, what happened in it, and what one can do with all of it. */
 
 import { ask, keyUrl, remove } from "../core/api.js";
+import { refresh } from "../core/live.js";
 import { Page } from "../core/page.js";
-import { go, toKey } from "../core/route.js";
+import { go, toHistory, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { CHANGES, changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { may } from "../model/rights.js";
 import { count, number } from "../model/words.js";
+import { commitsView, reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
 import { attempt } from "../parts/notice.js";
 import { sessionLines } from "../parts/sessions.js";
 import { crumbs } from "./crumbs.js";
+import { UNLESS_KEPT } from "./versions.js";
+
+/** @typedef {import("../core/live.js").Live} Live */
 
 /** Deleting more than this asks for the folder's name. */
 const CARELESS_MAX = 5;
+const ROWS_MAX = 1000;
+const COMMITS_MAX = 10;
 
 /**
  * @param {import("../core/page.js").Page} page
  * @param {string} folder
+ * @param {Live} root the top of the tree, which has news whenever any key has
  * @returns {import("./keys.js").Panel}
  */
-export function folderPanel(page, folder) {
-  if (!folder) return locksPanel(page);
-  /** @type {string[] | null} */
-  let keys = null;
-  void namesIn(folder).then((found) => ((keys = found), page.redraw()));
+export function folderPanel(page, folder, root) {
+  const own = new Page(page.route, page.redraw);
+  if (!folder) return locksPanel(own);
+  const past = watchChanges(own, changesPath({ kind: "kv", prefix: folder, newest: true, limit: ROWS_MAX }), root);
+  const names = own.watch(`${keyUrl(folder)}?keys`, { every: 60_000 });
+  own.onStop(past.listen(() => names.hurry()));
   return {
-    stop() {},
+    stop: () => own.stop(),
     view: () => [
       crumbs(folder),
       h("h2", null, folder.split("/").at(-2), "/"),
-      h("p", { class: "soft" }, keys ? count(keys.length, "key") + " in this folder and below." : "Counting …"),
+      h(
+        "p",
+        { class: "soft" },
+        names.data === undefined
+          ? (names.error?.message ?? "Counting …")
+          : `${count(names.data?.length ?? 0, "key")} in this folder and below.`,
+      ),
       h(
         "div",
         { class: "actions" },
         may("key", folder) && h("a", { class: "button", href: toKey(folder, "create") }, "New key in it"),
-        may("key", folder, "write-prefix") &&
-          h("button", { type: "button", class: "danger", onclick: () => void forget(folder) }, "Delete the folder"),
+        names.data?.length > 0 &&
+          may("key", folder, "write-prefix") &&
+          h(
+            "button",
+            { type: "button", class: "danger", onclick: () => void forget(folder, past) },
+            "Delete the folder",
+          ),
       ),
+      pastView(folder, past),
     ],
   };
 }
 
+/** @param {string} folder @param {Live} past */
+function pastView(folder, past) {
+  const { all = [], isCut = false } = rowsOf(past) ?? {};
+  const link = (/** @type {string} */ words, op = "") =>
+    h("a", { href: toHistory({ kind: "kv", about: folder, op }) }, words);
+  return h(
+    "section",
+    { class: "versions", "aria-labelledby": "past", key: "past" },
+    h("h2", { id: "past" }, "Latest changes"),
+    commitsView(all, { most: COMMITS_MAX, cut: isCut ? all[0]?.Index : undefined }),
+    h(
+      "p",
+      { class: "soft" },
+      all.length ? [link("All changes"), " · ", link("Deleted keys", "delete")] : reachWords(past, true),
+    ),
+  );
+}
+
 /**
  * Nothing is chosen: then the room tells who holds locks.
- * @param {import("../core/page.js").Page} page
+ * @param {Page} own
  * @returns {import("./keys.js").Panel}
  */
-function locksPanel(page) {
-  const own = new Page(page.route, page.redraw);
+function locksPanel(own) {
   const sessions = own.watch("/v1/session/list", { every: 5000 });
   return {
     stop: () => own.stop(),
@@ -65,14 +104,12 @@ function locksPanel(page) {
   };
 }
 
-/** @param {string} folder @returns {Promise<string[]>} */
-async function namesIn(folder) {
-  return (await ask(`${keyUrl(folder)}?keys`).catch(() => ({ data: [] }))).data ?? [];
-}
-
-/** @param {string} folder */
-async function forget(folder) {
-  const keys = await namesIn(folder);
+/** @param {string} folder @param {Live} past */
+async function forget(folder, past) {
+  /** @type {string[]} */
+  const keys = (await ask(`${keyUrl(folder)}?keys`)).data;
+  const latest = new Map(rowsOf(past)?.all.map((row) => [row.Key, row]));
+  const isKept = keys.every((key) => latest.get(key)?.HasValue);
   const isSure = await confirmed({
     title: `Delete ${folder} with ${count(keys.length, "key")}?`,
     text: [
@@ -82,11 +119,12 @@ async function forget(folder) {
         keys.slice(0, 5).map((key) => h("li", null, h("code", null, key))),
         keys.length > 5 && h("li", null, `and ${number(keys.length - 5)} more`),
       ),
-      h("p", null, "This cannot be taken back."),
+      h("p", null, isKept ? "This can be undone for as long as the journal keeps their values." : UNLESS_KEPT),
     ],
     action: `Delete ${count(keys.length, "key")}`,
     typed: keys.length > CARELESS_MAX ? folder : "",
   });
-  if (isSure && (await attempt(() => remove(`${keyUrl(folder)}?recurse`), `${folder} is deleted`)))
-    go(toKey(folder.replace(/[^/]*\/$/, "")));
+  if (!isSure || !(await attempt(() => remove(`${keyUrl(folder)}?recurse`), `${folder} is deleted`))) return;
+  refresh(CHANGES);
+  go(toKey(folder.replace(/[^/]*\/$/, "")));
 }

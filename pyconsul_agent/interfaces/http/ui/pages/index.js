@@ -10,6 +10,7 @@ import { accessPage } from "./access.js";
 import { authMethodPage } from "./auth-method.js";
 import { configPage } from "./config.js";
 import { configEntryPage } from "./config-entry.js";
+import { historyPage } from "./history.js";
 import { intentionsPage } from "./intentions.js";
 import { policyPage } from "./policy.js";
 import { queriesPage } from "./queries.js";
@@ -57,6 +58,8 @@ export function pageMaker({ dc, section, rest }) {
       return first ? named(configEntryPage, first, second) : named(configPage);
     case "queries":
       return first ? named(queryPage, first) : named(queriesPage);
+    case "history":
+      return named(historyPage);
     case "acls":
       return second ? named(ACCESS[first] ?? unknownPage, first, second) : named(accessPage, first);
     default:

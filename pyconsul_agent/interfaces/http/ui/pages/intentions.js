@@ -2,7 +2,7 @@
 
 import { ask } from "../core/api.js";
 import { memo } from "../core/page.js";
-import { go, route, to } from "../core/route.js";
+import { go, route, to, toHistory } from "../core/route.js";
 import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
 import { matcher, serviceNames } from "../model/catalog.js";
@@ -80,7 +80,10 @@ export function intentionsPage(page) {
     pageHead({
       title: "Intentions",
       about: "Which service may open connections to which. The most precise rule wins.",
-      actions: mayAny("intention") && h("a", { class: "button", href: to("intentions", "create") }, "New intention"),
+      actions: [
+        h("a", { class: "button", href: toHistory({ kind: "config", type: "service-intentions" }) }, "Changes"),
+        mayAny("intention") && h("a", { class: "button", href: to("intentions", "create") }, "New intention"),
+      ],
     }),
     intentions.isFiltered && intentions.data?.length > 0 && hiddenNote("intentions"),
     whenThere(intentions, () => {

@@ -1,11 +1,14 @@
 /** Key/value: the tree on the left, what is chosen on the right. On a phone one at a time. */
 
 import { NO_PATH } from "../core/api.js";
-import { fitsAPath, route, toKey } from "../core/route.js";
+import { fitsAPath, route, toHistory, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { matcher } from "../model/catalog.js";
+import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { KeyTree, ROOT } from "../model/key-tree.js";
 import { mayAny } from "../model/rights.js";
 import { count } from "../model/words.js";
+import { momentLink, subjectView } from "../parts/change.js";
 import { icon } from "../parts/icon.js";
 import { pageHead } from "../parts/page-head.js";
 import { Rows } from "../parts/rows.js";
@@ -35,6 +38,8 @@ function chosenBy(rest) {
   return { kind: key === "" || key.endsWith("/") ? "folder" : "entry", key };
 }
 
+const DELETIONS = changesPath({ kind: "kv", op: "delete", newest: true, limit: 1000 });
+const DELETED_MAX = 20;
 const PANELS = { entry: entryPanel, folder: folderPanel, new: newKeyPanel };
 
 /** @param {string} key @returns {Panel} */
@@ -48,6 +53,8 @@ export function keysPage(page) {
   const root = page.watch(ROOT);
   const tree = new KeyTree(page.redraw);
   const state = { search: "", toShow: "" };
+  /** @type {import("../core/live.js").Live | undefined} Asked for at the first search. */
+  let deletions;
   /** @type {Chosen} */
   let chosen = { kind: "folder", key: "" };
   /** @type {Panel} */
@@ -68,7 +75,7 @@ export function keysPage(page) {
     page.title = chosen.key || "Key/Value";
     tree.reveal(chosen.key);
     state.toShow = chosen.key;
-    panel = fitsAPath(chosen.key) ? PANELS[chosen.kind](page, chosen.key) : unreachablePanel(chosen.key);
+    panel = fitsAPath(chosen.key) ? PANELS[chosen.kind](page, chosen.key, root) : unreachablePanel(chosen.key);
   };
   page.onStop(() => panel.stop());
   page.moved();
@@ -93,9 +100,11 @@ export function keysPage(page) {
     return [
       pageHead({
         title: "Key/Value",
-        actions:
+        actions: [
+          h("a", { class: "button", href: toHistory({ kind: "kv", op: "delete" }) }, "Deleted keys"),
           mayAny("key") &&
-          h("a", { class: "button", href: toKey(folderOf(chosen.key), "create") }, icon("plus"), "New key"),
+            h("a", { class: "button", href: toKey(folderOf(chosen.key), "create") }, icon("plus"), "New key"),
+        ],
       }),
       root.isFiltered && !isEmpty && hiddenNote("keys"),
       h(
@@ -121,11 +130,39 @@ export function keysPage(page) {
                       ]
                     : empty("No key is like that", `Nothing has “${state.search}” in its name.`),
               ),
+          state.search && deletedView((deletions ??= watchChanges(page, DELETIONS, root)), state.search, lines),
         ),
         h("div", { class: "panel", key: `${chosen.kind} ${chosen.key}` }, panel.view()),
       ),
     ];
   };
+}
+
+/**
+ * The keys like this among those that were deleted last, and are not there again.
+ * @param {import("../core/live.js").Live} deletions
+ * @param {string} search
+ * @param {import("../model/key-tree.js").Lines | null} present
+ */
+function deletedView(deletions, search, present) {
+  const fits = matcher(search);
+  const like = rowsOf(deletions)?.all.filter(({ Key = "" }) => fits({ text: Key.toLowerCase() })) ?? [];
+  const found = [...new Map(like.map((row) => [row.Key, row])).values()]
+    .slice(-DELETED_MAX)
+    .filter((row) => !present || present.indexOf(row.Key ?? "") < 0);
+  return (
+    found.length > 0 &&
+    h(
+      "section",
+      { class: "versions", "aria-labelledby": "deleted", key: "deleted" },
+      h("h2", { id: "deleted" }, "Deleted lately"),
+      h(
+        "ul",
+        { class: "lines" },
+        found.reverse().map((row) => h("li", { key: row.Key }, subjectView(row), momentLink(row.at))),
+      ),
+    )
+  );
 }
 
 /** @param {string} key */

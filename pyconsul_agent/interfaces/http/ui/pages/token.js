@@ -1,7 +1,7 @@
 /** One token, or a new one. */
 
 import { url } from "../core/api.js";
-import { to } from "../core/route.js";
+import { to, toHistory } from "../core/route.js";
 import { h } from "../core/view.js";
 import { grants, links } from "../model/access.js";
 import { serviceNames } from "../model/catalog.js";
@@ -106,6 +106,7 @@ export function tokenPage(page) {
               up,
               title: token.Description || "Token without a description",
               about: grants(token) ? `Grants ${grants(token)}.` : "Grants nothing beyond the default.",
+              actions: h("a", { class: "button", href: toHistory({ actor: token.AccessorID }) }, "What it wrote"),
             }),
             h(
               "dl",

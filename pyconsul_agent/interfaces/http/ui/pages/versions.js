@@ -1,15 +1,17 @@
 /** The versions of a key that the journal has, and the way back to one of them. */
 
 import { keyUrl, put } from "../core/api.js";
+import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
-import { whyUnknown } from "../model/journal.js";
+import { CHANGES, changesPath, watchChanges } from "../model/journal.js";
 import { may } from "../model/rights.js";
 import { decode, readable } from "../model/value.js";
 import { bytes, number } from "../model/words.js";
+import { actionWord, actorView, momentLink } from "../parts/change.js";
+import { reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
 import { diffView } from "../parts/diff.js";
 import { notice } from "../parts/notice.js";
-import { timeView } from "../parts/since.js";
 
 /**
  * @typedef {import("../model/types.js").Entry} Entry
@@ -17,6 +19,8 @@ import { timeView } from "../parts/since.js";
  */
 
 const VERSIONS_MAX = 20;
+/** Of a deletion. Only the servers know their prefixes. */
+export const UNLESS_KEPT = "This can be taken back only if the servers' history.kv_prefixes cover it.";
 
 /**
  * @param {import("../core/page.js").Page} page
@@ -24,15 +28,10 @@ const VERSIONS_MAX = 20;
  * @param {import("../core/live.js").Live} entry the key as it is now
  */
 export function watchVersions(page, key, entry) {
-  const source = page.watch(`/v1/changes?kind=kv&key=${encodeURIComponent(key)}&values&newest&limit=${VERSIONS_MAX}`, {
-    every: 60_000,
-  });
-  let known = entry.data;
-  page.onStop(
-    entry.listen(() => {
-      if (known !== undefined) source.hurry();
-      known = entry.data;
-    }),
+  const source = watchChanges(
+    page,
+    changesPath({ kind: "kv", key, values: true, newest: true, limit: VERSIONS_MAX }),
+    entry,
   );
   // The journal may be ahead of the value that is shown, and against which a rollback is compared.
   const all = () =>
@@ -42,7 +41,7 @@ export function watchVersions(page, key, entry) {
     isKept: () => all().some((version) => version.Index === entry.data?.[0].ModifyIndex && version.HasValue),
     view: () => {
       const versions = all().toReversed();
-      const unknown = whyUnknown(source);
+      const hasEarlier = versions.some((each) => each.HasValue && each.Index !== entry.data?.[0].ModifyIndex);
       return h(
         "section",
         { class: "versions", "aria-labelledby": "versions", key: "versions" },
@@ -56,21 +55,20 @@ export function watchVersions(page, key, entry) {
         h(
           "p",
           { class: "soft" },
-          unknown && `Not known. ${unknown}`,
-          source.data &&
-            (source.data.More
-              ? "Only the latest are shown."
-              : [
-                  versions.length ? "Known back to " : "No change since ",
-                  timeView(Date.parse(source.data.Since.Time)),
-                  ".",
-                ]),
+          reachWords(source, !versions.length),
           versions.some((version) => version.Op === "set" && !version.HasValue) && [
             " Values are kept only for keys under ",
             h("code", null, "history.kv_prefixes"),
-            ".",
+            ", until they are too old or forgotten.",
           ],
         ),
+        (hasEarlier || source.data?.More) &&
+          may("key", key) &&
+          h(
+            "button",
+            { type: "button", class: "danger", onclick: () => void forgetValues(key, Boolean(entry.data)) },
+            "Forget its earlier values",
+          ),
       );
     },
   };
@@ -86,8 +84,8 @@ function withReplaced(changes) {
   for (const change of changes) {
     const { Previous } = change;
     if (!Previous) continue;
-    const Time = known.get(Previous.Index)?.Time ?? "";
-    known.set(Previous.Index, { ...change, ...Previous, Op: "set", HasValue: true, Time });
+    const row = known.get(Previous.Index) ?? { Kind: change.Kind, Key: change.Key, Time: "" };
+    known.set(Previous.Index, { ...row, ...Previous, Op: "set", HasValue: true });
   }
   return [...known.values()].sort((one, other) => one.Index - other.Index);
 }
@@ -95,11 +93,12 @@ function withReplaced(changes) {
 /** @param {Change} version @param {Entry | undefined} entry */
 function versionLine(version, entry) {
   const isPresent = version.Index === entry?.ModifyIndex;
-  const words = version.Op === "delete" ? "deleted" : isPresent ? "present value" : "value not kept";
+  const words = version.Op === "delete" ? "" : isPresent ? "present value" : "value not kept";
   return h(
     "li",
     { key: version.Index },
-    version.Time ? timeView(Date.parse(version.Time)) : h("span", null, "before that"),
+    version.Time ? momentLink(Date.parse(version.Time)) : h("span", null, "before that"),
+    version.Time && h("span", null, actionWord(version), " ", actorView(version)),
     h("span", { class: "soft" }, `index ${number(version.Index)}`),
     version.Op === "set" && version.HasValue && !isPresent
       ? h(
@@ -128,6 +127,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
             `A binary value cannot be compared: ${bytes(present.bytes.length)} become ${bytes(earlier.bytes.length)}.`,
           )
         : diffView(before, after),
+      entry?.Session && h("p", { class: "problem" }, "A session holds a lock on this key. Its holder is not told."),
       entry && entry.Flags !== Flags && h("p", null, `Its flags change from ${entry.Flags} to ${Flags}.`),
     ],
     action: may("key", Key) ? "Roll back" : "",
@@ -138,4 +138,37 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
   notice(isStored ? `${Key} is rolled back` : "Somebody changed it just now, so it was not rolled back.", {
     isBad: !isStored,
   });
+}
+
+/** @param {string} key @param {boolean} isThere */
+async function forgetValues(key, isThere) {
+  const isSure = await confirmed({
+    title: `Forget the earlier values of ${key}?`,
+    text: [
+      h(
+        "p",
+        null,
+        "Every server erases them from its journal, so the key cannot be rolled back. When and by whom it was changed stays.",
+      ),
+      isThere &&
+        h(
+          "p",
+          null,
+          "The present value stays, and is kept again when it is replaced. To be rid of it, change or delete the key first.",
+        ),
+      h("p", null, "The raft log, snapshots and backups may still hold them: replace a secret that has leaked."),
+    ],
+    action: "Forget them",
+  });
+  if (!isSure) return;
+  /** @type {{ Pending: string[] }} */
+  const { Pending } = await put(`${CHANGES}/forget?${new URLSearchParams({ key })}`);
+  const isBad = Pending.length > 0;
+  notice(
+    isBad
+      ? `Not confirmed by ${Pending.join(", ")}, which may still have them.`
+      : `The earlier values of ${key} are forgotten`,
+    { isBad },
+  );
+  refresh(CHANGES);
 }

@@ -63,14 +63,12 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
           h(
             "ul",
             { class: "checks" },
-            [...Checks]
-              .sort(byUrgency)
-              .map((check) =>
-                checkView(check, journal, {
-                  isOfSidecar: Boolean(check.ServiceID) && check.ServiceID !== Service.ID,
-                  runs: owner === "external" ? runs : undefined,
-                }),
-              ),
+            [...Checks].sort(byUrgency).map((check) =>
+              checkView(check, journal, {
+                isOfSidecar: Boolean(check.ServiceID) && check.ServiceID !== Service.ID,
+                runs: owner === "external" ? runs : undefined,
+              }),
+            ),
           ),
           !Checks.length && h("p", { class: "soft" }, "No checks: it counts as healthy as long as it is registered."),
           h(

@@ -17,6 +17,7 @@ const PAGES = {
   intentions: "Intentions",
   config: "Config entries",
   queries: "Prepared queries",
+  history: "History",
   "acls/tokens": "Tokens",
   "acls/policies": "Policies",
   "acls/roles": "Roles",

@@ -18,7 +18,8 @@ export class Runs {
 
   /** @param {import("../core/page.js").Page} page @param {string} which `node=…` or `filter=…` */
   constructor(page, which) {
-    [this.#page, this.#which] = [page, which];
+    this.#page = page;
+    this.#which = which;
   }
 
   /** Asked for only when a page has such a check. */

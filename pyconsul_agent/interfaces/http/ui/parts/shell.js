@@ -17,6 +17,7 @@ const SECTIONS = [
   ["intentions", "Intentions"],
   ["config", "Config entries"],
   ["queries", "Prepared queries"],
+  ["history", "History"],
 ];
 const ACCESS = [
   ["tokens", "Tokens"],

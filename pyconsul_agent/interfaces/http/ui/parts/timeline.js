@@ -1,11 +1,10 @@
 /** The past of a service or a node: one lane for each check that has failed, and the changes in words. */
 
-import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { healthOf } from "../model/health.js";
 import { flappingOf, healthAfter, idOf } from "../model/journal.js";
 import { count, moment } from "../model/words.js";
-import { healthWord } from "./check.js";
+import { actorView, detailsView, momentLink, subjectView, whatHappened } from "./change.js";
 import { choices } from "./page-head.js";
 import { flappingTag, timeView } from "./since.js";
 import { loading } from "./states.js";
@@ -193,29 +192,17 @@ export function changesList(rows, most, { isBrief = false } = {}) {
         h(
           "li",
           { key: `${row.Index} ${row.Kind} ${idOf(row)} ${row.ServiceID}` },
-          timeView(row.at),
+          momentLink(row.at),
           h(
             "span",
             null,
-            row.ServiceName
-              ? [h("a", { href: to("services", row.ServiceName, "timeline") }, row.ServiceID), ` on ${row.Node}`]
-              : h("a", { href: to("nodes", row.Node ?? "", "health-checks") }, row.Node),
+            subjectView(row),
             ": ",
             whatHappened(row),
             times > 1 && h("span", { class: "soft" }, `, the last of ${times} changes`),
+            !isBrief && [" ", actorView(row), detailsView(row)],
           ),
         ),
       ),
   );
-}
-
-/** @param {Row} row */
-function whatHappened(row) {
-  if (row.Kind !== "check") return row.Op === "delete" ? "deregistered" : "registered or changed";
-  const after = healthAfter(row);
-  if (!after)
-    return healthOf({ CheckID: row.CheckID ?? "", Status: "critical" }) === "maintenance"
-      ? "back from maintenance"
-      : "a failing check was removed";
-  return [row.PreviousStatus && `${row.PreviousStatus} → `, healthWord(after)];
 }
