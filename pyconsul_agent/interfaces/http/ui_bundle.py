@@ -2,7 +2,8 @@
 
 The sources need no build step. Each module becomes a function that returns its exports, after those that it imports;
 they are written in a strict form (`import { … } from "./x.js"`, `export` before a declaration), and anything else is
-refused. Comments on lines of their own are left out. Pure but for the reading of the files.
+refused. Comments on lines of their own, annotations of types and indentation are left out, so no string may span lines.
+Pure but for the reading of the files.
 """
 
 from __future__ import annotations
@@ -20,8 +21,11 @@ _IMPORT = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MU
 _EXPORT = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
 _NOTHING = patterns.pattern(r"^export \{\};$", re.MULTILINE)
 _OTHER = patterns.pattern(r"^(?:import|export)\b.*", re.MULTILINE)
+_OPEN_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.MULTILINE)
 _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
 _BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
+_ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
+_INDENTATION = patterns.pattern(r"^[ \t]+", re.MULTILINE)
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
@@ -61,8 +65,9 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
     text = _IMPORT.sub(imported, _without_comments(read(path)))
     exports = _EXPORT.findall(text)
     text = _NOTHING.sub("", _EXPORT.sub("", text)).strip()
-    if other := _OTHER.search(text):
+    if other := _OTHER.search(text) or _OPEN_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot be joined: {other[0]}")
+    text = _INDENTATION.sub("", _ANNOTATION.sub("", text))
     name = names[path] = f"m{len(names)}"
     parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")
     return name

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent.env import inline
+from pyconsul_agent.interfaces.http import ui_bundle
 from pyconsul_agent.interfaces.http.outside import Outside
 from pyconsul_agent.interfaces.http.profiles import BUSY, Profiles
 from pyconsul_agent.interfaces.http.server.message import Query, Request
@@ -83,6 +84,13 @@ def test_files_carry_their_type_and_come_compressed_to_who_takes_it():
         assert "Content-Encoding" not in plain.headers
         assert packed.headers["Content-Encoding"] == "gzip"
         assert gzip.decompress(packed.body) == plain.body
+
+
+def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_several_lines():
+    source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
+    assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.script("a.js", lambda path: source)
+    with pytest.raises(ValueError, match="cannot be joined: const a = `one"):
+        ui_bundle.script("a.js", lambda path: "const a = `one\n  two`;")
 
 
 def test_the_whole_interface_stays_small():
