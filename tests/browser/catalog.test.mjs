@@ -75,11 +75,20 @@ browse("the overview shows three servers, their leader, and a failed member", as
   await page.locator("dl", { hasText: "failed" }).getByText("client1").waitFor();
 });
 
+browse("the overview and a node's page tell the release of each agent", async (page) => {
+  const { Release } = await ask("/v1/status/diagnosis");
+  await open(page, "overview");
+  await page.getByText(`3 with pyconsul ${Release}: server1, server2, server3`).waitFor();
+  await open(page, "nodes/server2");
+  await page.locator(".about", { hasText: `pyconsul ${Release}` }).waitFor();
+});
+
 browse("the overview of another datacenter has none of this one's members", async (page) => {
   await page.goto(`${agent}/ui/dc2/overview`);
   await page.getByRole("rowheader", { name: "server4" }).waitFor();
   await settled(page);
   assert.equal(await page.getByText("client1").count(), 0);
+  await page.getByText("only an agent of dc2 can tell it").waitFor();
 });
 
 browse("the overview warns of a certificate that expires", async (page) => {

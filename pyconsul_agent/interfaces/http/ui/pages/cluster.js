@@ -2,6 +2,7 @@
 
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { releaseOf } from "../model/members.js";
 import { count, duration, number, shortDuration } from "../model/words.js";
 
 /**
@@ -14,6 +15,7 @@ import { count, duration, number, shortDuration } from "../model/words.js";
 
 /** Serf's numbers. @type {Record<number, string>} */
 const STATES = { 1: "alive", 2: "leaving", 3: "left", 4: "failed" };
+const NAMES_MAX = 5;
 /** From here on the agent's log warns too. */
 const EXPIRY_WARNED_S = 28 * 86_400;
 
@@ -184,8 +186,8 @@ export function membersView(members, seesAll) {
   /** @type {Member[]} */
   const all = members.error ? [] : (members.data ?? []);
   const groups = Object.entries(STATES)
-    .map(([status, state]) => ({ state, members: all.filter((member) => member.Status === Number(status)) }))
-    .filter((group) => group.members.length);
+    .map(([status, state]) => ({ state, named: all.filter((member) => member.Status === Number(status)) }))
+    .filter((group) => group.named.length);
   return h(
     "section",
     { "aria-labelledby": "members" },
@@ -197,26 +199,28 @@ export function membersView(members, seesAll) {
     h(
       "dl",
       { class: "facts tight" },
-      groups.map(({ state, members: named }) => [
+      groups.map(({ state, named }) => [
         h("dt", { key: state }, state === "failed" ? h("span", { class: "word critical" }, state) : state),
         h(
           "dd",
           { key: `${state} who` },
-          number(named.length),
           state === "alive"
-            ? null
-            : h(
-                "span",
-                { class: "soft" },
-                " ",
-                named
-                  .slice(0, 5)
-                  .map((member) => member.Name)
-                  .join(", "),
-                named.length > 5 ? " …" : "",
-              ),
+            ? [...Map.groupBy(named, releaseOf)].map(([release, same]) =>
+                h("p", { key: release }, `${number(same.length)} with ${release}`, namesView(same)),
+              )
+            : [number(named.length), namesView(named)],
         ),
       ]),
     ),
   );
+}
+
+/** The first few, servers before clients. @param {Member[]} members */
+function namesView(members) {
+  const isServer = (/** @type {Member} */ member) => Number(member.Tags.role === "consul");
+  const sorted = members.toSorted(
+    (one, other) => isServer(other) - isServer(one) || one.Name.localeCompare(other.Name),
+  );
+  const names = sorted.slice(0, NAMES_MAX).map((member) => member.Name);
+  return h("span", { class: "soft" }, `: ${names.join(", ")}${members.length > NAMES_MAX ? " …" : ""}`);
 }

@@ -9,8 +9,9 @@ import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
 import { healthOf, instanceHealth, isMaintenance, tally, WORST_FIRST } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { ownerOf, removeNode } from "../model/manage.js";
+import { MEMBERS, releaseOf } from "../model/members.js";
 import { may } from "../model/rights.js";
-import { SELF } from "../model/self.js";
+import { isHome, SELF } from "../model/self.js";
 import { count } from "../model/words.js";
 import { checkView, healthWord } from "../parts/check.js";
 import { healthColumns } from "../parts/health-columns.js";
@@ -26,7 +27,10 @@ import { sinceView } from "../parts/since.js";
 import { hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
 
-/** @typedef {import("../model/types.js").NodeDump} NodeDump */
+/**
+ * @typedef {import("../model/types.js").Member} Member
+ * @typedef {import("../model/types.js").NodeDump} NodeDump
+ */
 
 /** @type {import("../core/page.js").PageMaker} */
 export function nodePage(page) {
@@ -37,6 +41,7 @@ export function nodePage(page) {
   const sessions = page.watch(url`/v1/session/node/${name}`, { every: 5000 });
   const agent = page.watch(SELF, { every: 600_000 });
   const summary = page.watch(SUMMARY);
+  const members = page.watch(MEMBERS, { every: 60_000 });
   const journal = new Journal(page, node, `node=${encodeURIComponent(name)}`);
   /** @type {{ span?: string }} */
   const state = {};
@@ -54,11 +59,18 @@ export function nodePage(page) {
         const health = instanceHealth(own);
         const owner = ownerOf(name, Checks, agent.data);
         const runs = owner === "external" ? ofNode : undefined;
+        const member = isHome(agent.data) && members.data?.find((/** @type {Member} */ each) => each.Name === name);
         return [
           pageHead({
             up,
             title: name,
-            about: h("span", { class: "health-line" }, healthWord(health), copyable(Address, "the address")),
+            about: h(
+              "span",
+              { class: "health-line" },
+              healthWord(health),
+              copyable(Address, "the address"),
+              member && releaseOf(member),
+            ),
             actions: may("node", name) && [
               maintenanceButton({ node: name, address: Address }, owner, own.some(isMaintenance)),
               health === "critical" &&

@@ -5,6 +5,7 @@ import { h } from "../core/view.js";
 import { causes } from "../model/causes.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
 import { Journal } from "../model/journal.js";
+import { MEMBERS } from "../model/members.js";
 import { isHome, LEADER, SELF } from "../model/self.js";
 import { watchUpstreams } from "../model/upstreams.js";
 import { headline, summary } from "../model/verdict.js";
@@ -111,7 +112,7 @@ function calmView({ fleet, findings, isLoading, isOld, hasGaps }) {
 function watchSide(page, leader, journal) {
   const servers = page.watch("/v1/operator/autopilot/health", OFTEN);
   const peers = page.watch("/v1/status/peers", OFTEN);
-  const members = page.watch("/v1/agent/members", OFTEN);
+  const members = page.watch(MEMBERS, OFTEN);
   const metrics = page.watch("/v1/agent/metrics", { every: 60_000 });
   const lastHour = watchLastHour(page);
   return ({ fleet, isOwn, isBlind, diagnosed }) =>
