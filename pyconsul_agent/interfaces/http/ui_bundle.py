@@ -2,8 +2,8 @@
 
 The sources need no build step. Each module becomes a function that returns its exports, after those that it imports;
 they are written in a strict form (`import { … } from "./x.js"`, `export` before a declaration), and anything else is
-refused. Comments on lines of their own, annotations of types and indentation are left out, so no string may span lines.
-Pure but for the reading of the files.
+refused. Comments on lines of their own, annotations of types and indentation are left out, so no string may span
+lines: a line with an odd number of backticks is refused. Pure but for the reading of the files.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ _OPEN_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.
 _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
 _BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
 _ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
-_INDENTATION = patterns.pattern(r"^[ \t]+", re.MULTILINE)
+_INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
+"""With empty lines."""
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
@@ -39,7 +40,7 @@ def script(entry: str, read: Read) -> str:
     return {b};
     })();
     const m1 = (() => {
-    const { b: c } = m0;
+    const {b:c}=m0;
     c();
     return {};
     })();
@@ -59,7 +60,7 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
 
     def imported(found: re.Match[str]) -> str:
         other = _add(posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, inside)
-        return f"const {{ {_renamed(found[1])} }} = {other};" if found[1] else ""
+        return f"const {{{_renamed(found[1])}}}={other};" if found[1] else ""
 
     inside = (*above, path)
     text = _IMPORT.sub(imported, _without_comments(read(path)))
@@ -74,8 +75,8 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
 
 
 def _renamed(imports: str) -> str:
-    """`a, b as c` of an import, as a pattern: `a, b: c`."""
-    return ", ".join(" ".join(each.split()).replace(" as ", ": ") for each in imports.split(",") if each.strip())
+    """`a, b as c` of an import, as a pattern: `a,b:c`."""
+    return ",".join(" ".join(each.split()).replace(" as ", ":") for each in imports.split(",") if each.strip())
 
 
 def _without_comments(text: str) -> str:
@@ -89,6 +90,5 @@ def style(entry: str, read: Read) -> str:
     'a { top: 0 }\n\n'
     """
     folder = posixpath.dirname(entry)
-    return _STYLE_IMPORT.sub(
-        lambda found: style(posixpath.join(folder, found[1]), read), _BLOCK_COMMENT.sub("", read(entry))
-    )
+    text = _INDENTATION.sub("", _BLOCK_COMMENT.sub("", read(entry)))
+    return _STYLE_IMPORT.sub(lambda found: style(posixpath.join(folder, found[1]), read), text)
