@@ -132,7 +132,7 @@ browse("without a journal, or beyond its start, no time is made up", async (page
       .getByText(/not known\. .*history is off/i)
       .first()
       .waitFor();
-    assert.equal(await page.locator("main time").count(), 0, path);
+    assert.equal(await page.locator("main time:not(.agent-findings *)").count(), 0, path);
   }
   answer = { json: { Index: 1e9, Changes: [], More: false, Since: { Time: new Date(Date.now() - 3.5 * 86_400_000) } } };
   await open(page, "overview");
@@ -231,6 +231,7 @@ browse("an external check tells who ran it last, and passes only while somebody 
   const Check = { Name: "Up", ServiceID: "far", Status: "passing", Definition: { TCP: "127.0.0.1:1", Interval: "1h" } };
   await register("afar", { Service: { Service: "far" }, Check });
   await open(page, "services/far/instances");
+  await page.getByText("The health of 1 instance is not known").waitFor();
   await page.locator("summary").getByText("unknown").waitFor();
   await page.locator(".check", { hasText: "Nobody runs this check" }).getByText("unknown").waitFor();
   const [run] = await ask("/v1/health/external?node=afar");

@@ -2,10 +2,13 @@
 
 import { route, to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { sentence } from "../model/words.js";
+import { count, sentence } from "../model/words.js";
 import { sinceView } from "../parts/since.js";
 
 /** @typedef {import("../model/types.js").Finding} Finding */
+
+/** The rest is folded, so that the services stay in sight. */
+const SHOWN_MAX = 4;
 
 /**
  * The findings of the latest answer, or as a sentence why there are none to show.
@@ -31,7 +34,14 @@ export function agentFindingsView(findings) {
       "section",
       { class: "agent-findings", "aria-labelledby": "cluster", key: "agent-findings" },
       h("h2", { id: "cluster" }, "The cluster"),
-      h("ul", null, findings.map(findingLine)),
+      h("ul", null, findings.slice(0, SHOWN_MAX).map(findingLine)),
+      findings.length > SHOWN_MAX &&
+        h(
+          "details",
+          null,
+          h("summary", null, count(findings.length - SHOWN_MAX, "more finding")),
+          h("ul", null, findings.slice(SHOWN_MAX).map(findingLine)),
+        ),
     )
   );
 }
@@ -50,6 +60,11 @@ function findingLine({ Severity, Node, Summary, Since, Action }) {
       at > 0 && sinceView({ at, isExact: true, isFlapping: false }),
     ),
     h("p", null, Summary),
-    Action && h("p", { class: "related" }, Action),
+    Action &&
+      h(
+        "p",
+        { class: "related" },
+        Action.split(/`(.+?)`/).map((part, place) => (place % 2 ? h("code", null, part) : part)),
+      ),
   );
 }

@@ -21,7 +21,7 @@ import { distanceChart } from "../parts/distance-chart.js";
 import { maintenanceButton } from "../parts/maintenance.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
-import { Runs } from "../parts/runs.js";
+import { Runs, unknownMark, unknownWord } from "../parts/runs.js";
 import { sessionLines } from "../parts/sessions.js";
 import { sinceView } from "../parts/since.js";
 import { hiddenNote, whenFound } from "../parts/states.js";
@@ -67,7 +67,7 @@ export function nodePage(page) {
             about: h(
               "span",
               { class: "health-line" },
-              healthWord(health),
+              runs?.isUnknown(own) ? unknownWord() : healthWord(health),
               copyable(Address, "the address"),
               member && releaseOf(member),
             ),
@@ -109,7 +109,7 @@ export function nodePage(page) {
                   : h("p", { class: "soft" }, "This node has no checks of its own."),
               ),
               timelineView({ journal, checks: Checks, state, redraw: page.redraw }),
-              servicesView(node.data, fleetOf(summary), journal),
+              servicesView(node.data, fleetOf(summary), journal, runs),
             ),
             h(
               "aside",
@@ -144,8 +144,8 @@ export function nodePage(page) {
   ];
 }
 
-/** @param {NodeDump} node @param {import("../model/fleet.js").Fleet} fleet @param {Journal} journal */
-function servicesView(node, fleet, journal) {
+/** @param {NodeDump} node @param {import("../model/fleet.js").Fleet} fleet @param {Journal} journal @param {Runs} [runs] */
+function servicesView(node, fleet, journal, runs) {
   const rows = node.Services.map((service) => {
     const checks = withSidecar(
       fleet,
@@ -170,7 +170,7 @@ function servicesView(node, fleet, journal) {
         h(
           "li",
           { key: service.ID },
-          healthColumns(tally([health]), { isQuiet: true }),
+          runs?.isUnknown(checks) ? unknownMark() : healthColumns(tally([health]), { isQuiet: true }),
           h(
             "a",
             { href: to("services", service.Service, "instances", node.Node, service.ID, "health-checks") },
@@ -179,7 +179,7 @@ function servicesView(node, fleet, journal) {
           h("span", { class: "soft" }, service.ID === service.Service ? "" : service.ID),
           h("code", null, service.Port ? `:${service.Port}` : ""),
           sinceView(journal.sinceFirst(checks.filter((check) => health !== "passing" && healthOf(check) === health))),
-          healthWord(health),
+          runs?.isUnknown(checks) ? unknownWord() : healthWord(health),
         ),
       ),
     ),

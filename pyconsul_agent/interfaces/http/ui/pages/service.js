@@ -18,7 +18,7 @@ import { intentionLine } from "../parts/intention-line.js";
 import { behindView, GATEWAYS, neighborsView } from "../parts/mesh.js";
 import { pageHead, tabs } from "../parts/page-head.js";
 import { reachView } from "../parts/reach.js";
-import { Runs } from "../parts/runs.js";
+import { Runs, unknownWord } from "../parts/runs.js";
 import { searchField } from "../parts/search.js";
 import { empty, emptyList, hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
@@ -30,7 +30,7 @@ import { topologyView } from "./topology.js";
  * @typedef {import("../model/types.js").Instance} Instance
  * @typedef {import("../core/page.js").Page} Page
  * @typedef {import("../core/live.js").Live} Live
- * @typedef {{ name: string, summary: Live, agent: Live, journal: Journal }} Subject
+ * @typedef {{ name: string, summary: Live, agent: Live, journal: Journal, runs: Runs }} Subject
  * @typedef {(page: Page, subject: Subject) => (all: Instance[]) => import("../core/view.js").Child} Tab
  */
 
@@ -53,7 +53,11 @@ export function servicePage(page) {
   const summary = page.watch(SUMMARY);
   const agent = page.watch(SELF, { every: 600_000 });
   const journal = new Journal(page, summary, `service=${encodeURIComponent(name)}`);
-  const tab = TABS[shown][1](page, { name, summary, agent, journal });
+  const runs = new Runs(
+    page,
+    `filter=${encodeURIComponent(`ServiceID == "" or ServiceName == ${JSON.stringify(name)}`)}`,
+  );
+  const tab = TABS[shown][1](page, { name, summary, agent, journal, runs });
   const join = memo((/** @type {Instance[]} */ all, /** @type {import("../model/fleet.js").Fleet} */ fleet) =>
     all
       .map((each) => ({ ...each, Checks: withSidecar(fleet, each.Node.Node, each.Service, each.Checks) }))
@@ -68,7 +72,7 @@ export function servicePage(page) {
       pageHead({
         up,
         title: name,
-        about: all.length > 0 && healthLine(tally(all.map((instance) => instanceHealth(instance.Checks)))),
+        about: aboutView(all, runs),
         actions:
           dashboard && h("a", { class: "button", href: dashboard, target: "_blank", rel: "noreferrer" }, "Metrics"),
       }),
@@ -86,12 +90,22 @@ export function servicePage(page) {
   return () => whenFound(instances, { up, title: name }, view, summary.isLoading ? summary : agent);
 }
 
+/** @param {Instance[]} all @param {Runs} runs */
+function aboutView(all, runs) {
+  const known = all.filter((instance) => !runs.isUnknown(instance.Checks));
+  return [
+    known.length > 0 && healthLine(tally(known.map((instance) => instanceHealth(instance.Checks)))),
+    known.length < all.length &&
+      unknownWord(`The health of ${count(all.length - known.length, "instance")} is not known`),
+  ];
+}
+
 /** @type {Tab} */
-function instancesTab(page, { name, summary, agent, journal }) {
+function instancesTab(page, { name, summary, agent, journal, runs }) {
   const intentions = page.watch(INTENTIONS, EVERY);
   const ingress = page.watch(url`/v1/health/ingress/${name}`, EVERY);
   const mesh = watchMesh(page, name, summary, intentions);
-  const list = instanceList(page, agent, journal);
+  const list = instanceList(page, agent, journal, runs);
   /** @type {Live | undefined} Of a gateway only. */
   let behind;
   return (all) => {
@@ -125,13 +139,9 @@ function instancesTab(page, { name, summary, agent, journal }) {
   };
 }
 
-/** @param {Page} page @param {Live} agent @param {Journal} journal */
-function instanceList(page, agent, journal) {
-  const [name, , node = "", id = ""] = page.route.rest;
-  const runs = new Runs(
-    page,
-    `filter=${encodeURIComponent(`ServiceID == "" or ServiceName == ${JSON.stringify(name)}`)}`,
-  );
+/** @param {Page} page @param {Live} agent @param {Journal} journal @param {Runs} runs */
+function instanceList(page, agent, journal, runs) {
+  const [, , node = "", id = ""] = page.route.rest;
   /** What somebody opened or closed by hand. @type {Map<string, boolean>} */
   const opened = new Map(node ? [[`${node} ${id}`, true]] : []);
   const state = { search: "", shown: PAGE };

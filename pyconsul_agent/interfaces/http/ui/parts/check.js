@@ -4,7 +4,7 @@ import { h } from "../core/view.js";
 import { healthOf, tally } from "../model/health.js";
 import { firstLine, withoutPasswords } from "../model/words.js";
 import { healthColumns } from "./health-columns.js";
-import { targetOf } from "./runs.js";
+import { targetOf, unknownMark, unknownWord } from "./runs.js";
 import { sinceView } from "./since.js";
 
 /** How the output of an HTTP check begins; in one line the room goes to what came of it. */
@@ -40,17 +40,17 @@ export function checkLine(check, instance, { isNamed = false } = {}) {
  */
 export function checkView(check, journal, { isOfSidecar = false, runs } = {}) {
   const health = healthOf(check);
-  const isUnknown = health === "passing" && runs?.isUnattended(check);
+  const isUnknown = runs?.isUnknown([check]);
   return h(
     "li",
     { key: `${check.Node} ${check.CheckID}`, class: "check" },
-    isUnknown ? h("b", { "aria-hidden": "true" }, "?") : healthColumns(tally([health]), { isQuiet: true }),
+    isUnknown ? unknownMark() : healthColumns(tally([health]), { isQuiet: true }),
     h(
       "h3",
       null,
       check.Name || check.CheckID,
       isOfSidecar && h("span", { class: "tag" }, "sidecar"),
-      isUnknown ? h("span", { class: "word unknown" }, "unknown") : healthWord(health),
+      isUnknown ? unknownWord() : healthWord(health),
       health !== "passing" && sinceView(journal.since(check)),
       h("small", null, [check.Type, check.Interval && `every ${check.Interval}`].filter(Boolean).join(", ")),
     ),

@@ -12,6 +12,7 @@ import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
 import { maintenanceButton } from "./maintenance.js";
 import { attempt } from "./notice.js";
+import { unknownMark, unknownWord } from "./runs.js";
 import { tagLinks } from "./tags.js";
 
 /**
@@ -35,7 +36,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
   const { Node, Service, Checks } = instance;
   const health = instanceHealth(Checks);
   const owner = ownerOf(Node.Node, Checks, self);
-  const isUnknown = health === "passing" && owner === "external" && Checks.some((check) => runs.isUnattended(check));
+  const isUnknown = runs.isUnknown(Checks);
   return h(
     "li",
     { key: `${Node.Node} ${Service.ID}` },
@@ -50,11 +51,11 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
       h(
         "summary",
         null,
-        healthColumns(tally([health]), { isQuiet: true }),
+        isUnknown ? unknownMark() : healthColumns(tally([health]), { isQuiet: true }),
         h("b", null, Service.ID),
         h("span", { class: "soft" }, Node.Node),
         h("code", null, addressOf(instance)),
-        isUnknown ? h("span", { class: "word unknown" }, "unknown") : healthWord(health),
+        isUnknown ? unknownWord() : healthWord(health),
       ),
       isOpen &&
         h(

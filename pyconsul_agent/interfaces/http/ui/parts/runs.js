@@ -1,5 +1,6 @@
 /** The checks of nodes without an agent: who runs each and when it last ran, or that nobody does. */
 
+import { memo } from "../core/page.js";
 import { h } from "../core/view.js";
 import { idOf } from "../model/journal.js";
 import { count, sentence } from "../model/words.js";
@@ -13,6 +14,7 @@ import { timeView } from "./since.js";
 export class Runs {
   /** @type {import("../core/live.js").Live | undefined} */
   #source;
+  #byCheck = memo((/** @type {Run[]} */ all) => new Map(all.map((run) => [idOf(run), run])));
   #page;
   #which;
 
@@ -34,12 +36,15 @@ export class Runs {
 
   /** @param {Check} check */
   #of(check) {
-    return this.#all.find((run) => idOf(run) === idOf(check));
+    return this.#byCheck(this.#all).get(idOf(check));
   }
 
-  /** Whether its status means nothing. @param {Check} check */
-  isUnattended(check) {
-    return this.#of(check)?.State === "unattended";
+  /** Whether all of these pass, but one only because nobody runs it. @param {Check[]} checks of one node */
+  isUnknown(checks) {
+    return (
+      checks.every((check) => check.Status === "passing" && check.CheckID !== "serfHealth") &&
+      checks.some((check) => this.#of(check)?.State === "unattended")
+    );
   }
 
   /** @param {Check} check */
@@ -72,6 +77,16 @@ export class Runs {
 }
 
 /** What a check of the catalog asks; empty if it has no definition. @param {Check} check */
-export function targetOf({ Definition: { HTTP, TCP, GRPC, UDP } = {} }) {
-  return HTTP || TCP || GRPC || UDP || "";
+export function targetOf({ Definition: { HTTP, TCP, GRPC, UDP, H2PING } = {} }) {
+  return HTTP || TCP || GRPC || UDP || H2PING || "";
+}
+
+/** In the place of a health column. */
+export function unknownMark() {
+  return h("b", { "aria-hidden": "true" }, "?");
+}
+
+/** In the place of “passing”. @param {string} [text] */
+export function unknownWord(text = "unknown") {
+  return h("span", { class: "word unknown" }, text);
 }
