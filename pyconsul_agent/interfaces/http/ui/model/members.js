@@ -1,0 +1,9 @@
+/** The agents of the gossip pool, as the agent that serves the page sees them. */
+
+export const MEMBERS = "/v1/agent/members?release=true";
+
+/** Which program an agent runs. Only Consul's build has a revision after the colon. @param {import("./types.js").Member} member */
+export function releaseOf({ Tags: { pyconsul, build = "" } }) {
+  if (pyconsul) return `pyconsul ${pyconsul}`;
+  return build.endsWith(":") ? "an earlier pyconsul" : `Consul ${build.split(":")[0]}`;
+}
