@@ -65,7 +65,7 @@ guarded("a deleted tree is undone, after a preview", async (page) => {
   await press(page, "Delete 3 keys");
   await page.waitForURL("**/kv/trial/");
   await press(lineOf(page, "trial/tree/: 3 keys deleted"), "Undo");
-  await page.getByText("3 keys brought back.").waitFor();
+  await page.getByText("3 keys will be brought back.").waitFor();
   assert.deepEqual(await page.locator(".plan code").allTextContents(), keys);
   assert.equal(await manage("kv/trial/tree/?keys"), "");
   await accessible(page);

@@ -18,6 +18,7 @@ import { empty, loading } from "../parts/states.js";
  */
 
 const FILTERS = /** @type {const} */ (["kind", "about", "type", "op", "actor", "since", "until", "at", "before"]);
+const INTENTIONS = "service-intentions";
 const ROWS_MAX = 200;
 /** On each side of a moment. */
 const AROUND_MS = 300_000;
@@ -75,6 +76,7 @@ function filtersOf(query) {
   const filters = /** @type {Filters} */ (Object.fromEntries(FILTERS.map((name) => [name, query.get(name) ?? ""])));
   for (const name of /** @type {const} */ (["since", "until", "at"])) filters[name] = instantOf(filters[name]);
   if (!Object.hasOwn(KINDS, filters.kind)) filters.kind = "";
+  if (filters.kind !== "config" || filters.type !== INTENTIONS) filters.type = "";
   return filters;
 }
 
@@ -104,19 +106,23 @@ function filtersView(filters, seen) {
     go(toHistory({ ...filters, before: "", ...change }), { replace: true });
   const field = (/** @type {string} */ label, /** @type {import("../core/view.js").Child} */ control) =>
     h("label", { class: "field", key: label }, h("span", null, label), control);
-  const onChange =
-    (/** @type {keyof Filters} */ name, read = (/** @type {string} */ text) => text) =>
-    (/** @type {any} */ event) =>
-      want({ [name]: read(event.target.value) });
+  const onChange = (/** @type {keyof Filters} */ name) => (/** @type {any} */ event) =>
+    want({ [name]: event.target.value });
   const timeField = (/** @type {string} */ label, /** @type {"since" | "until" | "at"} */ name) =>
     field(
       label,
+      timeInput(filters[name], (instant) => want({ [name]: instant })),
+    );
+  const tick = (/** @type {string} */ label, /** @type {"op" | "type"} */ name, /** @type {string} */ value) =>
+    h(
+      "label",
+      { class: "tick", key: name },
       h("input", {
-        type: "datetime-local",
-        step: 1,
-        value: localTime(filters[name]),
-        onchange: onChange(name, instantOf),
+        type: "checkbox",
+        checked: filters[name] === value,
+        onchange: () => want({ [name]: filters[name] === value ? "" : value }),
       }),
+      label,
     );
   const actors = [...new Set([filters.actor, ...seen])].filter((actor) => actor && actor !== "hidden");
   const { about } = KINDS[filters.kind];
@@ -146,29 +152,24 @@ function filtersView(filters, seen) {
             actors.map((actor) => h("option", { key: actor, value: actor }, actorName(actor) || "not known")),
           ),
         ),
-      h(
-        "label",
-        { class: "tick", key: "op" },
-        h("input", {
-          type: "checkbox",
-          checked: filters.op === "delete",
-          onchange: () => want({ op: filters.op ? "" : "delete" }),
-        }),
-        "Only deletions",
-      ),
-      filters.type &&
-        h("button", { type: "button", key: "type", onclick: () => want({ type: "" }) }, `Not only ${filters.type}`),
+      tick("Only deletions", "op", "delete"),
+      filters.kind === "config" && tick("Only intentions", "type", INTENTIONS),
     ),
   ];
 }
 
-/** As a field for a time takes it. @param {string} instant */
-function localTime(instant) {
+/** A field for a local time. One that is half typed changes nothing. @param {string} instant @param {(instant: string) => void} onChange */
+function timeInput(instant, onChange) {
   const date = new Date(instant);
-  return (
-    instant &&
-    new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19).replace(/:00$/, "")
-  );
+  const local = instant && new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString();
+  return h("input", {
+    type: "datetime-local",
+    step: 1,
+    min: "2000-01-01T00:00",
+    max: "2199-01-01T00:00",
+    value: local.slice(0, 19).replace(/:00$/, ""),
+    onchange: (/** @type {any} */ { target }) => void (target.validity.valid && onChange(instantOf(target.value))),
+  });
 }
 
 /** @param {Filters} filters @param {Live[]} sources the earlier first */

@@ -98,7 +98,7 @@ function versionLine(version, entry) {
     "li",
     { key: version.Index },
     version.Time ? momentLink(Date.parse(version.Time)) : h("span", null, "before that"),
-    version.Time && h("span", null, actionWord(version), " ", actorView(version)),
+    version.Time && h("span", { class: "what" }, actionWord(version), " ", actorView(version)),
     h("span", { class: "soft" }, `index ${number(version.Index)}`),
     version.Op === "set" && version.HasValue && !isPresent
       ? h(

@@ -48,7 +48,10 @@ export function subjectView({ Kind, Op, Key = "", Node = "", ServiceName, Servic
   const link = (/** @type {string} */ href, /** @type {string | undefined} */ text) => h("a", { href }, text);
   if (Kind === "kv") return link(toKey(Key, Key.endsWith("/") ? "" : "/edit"), Key);
   if (Kind === "config")
-    return [Type === "service-intentions" ? "intentions to " : `${Type} `, link(to("config", Type, Name), Name)];
+    return [
+      Type === "service-intentions" ? "intentions to " : `${Type} `,
+      link(to("config", Type, Name), Name === "*" ? "any service" : Name),
+    ];
   if (Kind === "acl") {
     const name = Name || ID.slice(0, 8);
     const isThere = Op === "set" && ACCESS_PAGES[Type];

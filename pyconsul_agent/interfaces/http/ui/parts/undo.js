@@ -44,13 +44,15 @@ function planView({ Reason, Steps, Locked, Missing }) {
     return [h("p", { class: "problem" }, sentence(Reason)), keysView(Missing.map((key) => [key, "value not kept"]))];
   const amounts = Object.entries(STEPS).map(([action, word]) => {
     const amount = Steps.filter((step) => step.Action === action).length;
-    return amount && `${count(amount, "key")} ${word}`;
+    return amount && `${count(amount, "key")} will be ${word}`;
   });
   return [
     h(
       "p",
       null,
-      Steps.length ? `${listed(amounts)}. Later changes under the prefix are taken back too.` : "No key would change.",
+      Steps.length
+        ? `${listed(amounts)}. All that has changed under the prefix since then is taken back.`
+        : "No key would change.",
     ),
     Locked.length > 0 && h("p", null, "Keys that a session holds stay as they are."),
     keysView([...Locked.map((key) => [key, "locked, stays"]), ...Steps.map((step) => [step.Key, STEPS[step.Action]])]),
