@@ -12,8 +12,8 @@ import { sentence } from "./words.js";
 
 export const CHANGES = "/v1/changes";
 const ROWS_MAX = 1000;
-/** News makes it ask at once, so this is only for what ages out of the journal. */
-const EVERY = { every: 300_000 };
+/** Seldom, since news makes it ask at once. */
+const EVERY = { every: 60_000 };
 const CLOCK_MS = 15_000;
 /** Nodes that one page asks about one by one, when a busy journal's latest rows do not reach back far enough. */
 const NODES_MAX = 12;
