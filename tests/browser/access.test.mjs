@@ -271,7 +271,7 @@ guarded("an auth method and its binding rules", async (page) => {
 });
 
 const READS = ["key", "node", "service", "session", "query"].map((kind) => `${kind}_prefix "" { policy = "read" }`);
-const WRITING = /^(New |Save|Delete|Take out|Deregister|Remove|End|Compare and|Create|Add |Forget|Undo|Store|Tidy)/;
+const WRITING = /^(New |Save|Delete\b|Take out|Deregister|Remove|End|Compare and|Create|Add |Forget|Undo|Store|Tidy)/;
 await manage("acl/policy", "PUT", { Name: "reads", Rules: `${READS.join(" ")} acl = "read"` });
 await manage("acl/policy", "PUT", { Name: "mine", Rules: 'key_prefix "trial/mine/" { policy = "write" }' });
 for (const key of ["mine/a", "theirs/a"]) for (const value of "12") await manage(`kv/trial/${key}`, "PUT", value);
