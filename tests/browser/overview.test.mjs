@@ -127,6 +127,16 @@ browse("the overview is not calm on an old answer", async (page) => {
   await heading(page, "The present health is not known");
 });
 
+browse("without a leader the overview promises no tolerance, and its reason fits a phone", async (page) => {
+  const Dial = "dial tcp 127.0.0.1:0->127.0.0.2:8300: connect: connection refused";
+  const json = { Reason: `no quorum (${Dial})`, Quorum: 2, Servers: [{ Name: "server2", Address: "a", Dial }] };
+  await page.setViewportSize(PHONE.viewport);
+  await calm(page, { "status/leader": { contentType: "application/json", body: '""' }, "status/diagnosis": { json } });
+  await page.getByText("no quorum").waitFor();
+  await page.getByRole("region", { name: "Servers" }).getByText("Their health is not known.").waitFor();
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth));
+});
+
 browse("the plots have scales, and their title is the time that they span", async (page) => {
   const now = Math.floor(Date.now() / 10_000) * 10;
   const point = { Leader: "server1", Term: 1, Commits: 1, CommitMeanMs: 2, CommitMaxMs: 130, LoopLagMs: 1 };

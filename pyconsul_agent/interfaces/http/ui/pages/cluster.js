@@ -24,7 +24,8 @@ export function diagnosisView(diagnosis) {
   return h(
     "section",
     { class: "diagnosis", key: "diagnosis", role: "alert" },
-    h("p", null, diagnosis.Reason || "The servers know why: open the web interface of one of them."),
+    !diagnosis.Findings?.some((finding) => finding.Kind === "no-leader") &&
+      h("p", { class: "reason" }, diagnosis.Reason || "The servers know why: open the web interface of one of them."),
     h(
       "p",
       { class: "soft" },
@@ -68,8 +69,9 @@ export function diagnosisView(diagnosis) {
  * @param {Seen} seen who may not ask autopilot still sees who there is
  */
 export function serversView(servers, seen) {
+  const isOld = Boolean(servers.error) || seen.leader === "";
   /** @type {Server[] | undefined} */
-  const known = servers.error ? undefined : servers.data?.Servers;
+  const known = isOld ? undefined : servers.data?.Servers;
   const newest = Math.max(0, ...(known ?? []).map((server) => server.LastIndex));
   return h(
     "section",
@@ -105,7 +107,7 @@ export function serversView(servers, seen) {
               : "The cluster does not survive the loss of a server.",
           ),
         ]
-      : !servers.isLoading && peersView(seen, servers.error?.trouble === "denied"),
+      : isOld && peersView(seen, servers.error?.trouble === "denied"),
   );
 }
 
