@@ -105,9 +105,14 @@ def _type_of(upstream: Upstream) -> str:
 
 def writable(rights: Authorizer) -> list[str]:
     """The resources of which a token may write at least one name."""
-    named = {"intention": rights.intentions, "key": rights.keys, "query": rights.queries, "service": rights.services}
-    found = [resource for resource, rules in named.items() if rules.highest >= WRITE]
-    return [*found, "mesh"] if rights.mesh_write() else found
+    highest = {
+        "intention": rights.intentions.highest,
+        "key": rights.keys.highest,
+        "query": rights.queries.highest,
+        "service": rights.services.highest,
+        "mesh": rights.mesh,
+    }
+    return [resource for resource, level in highest.items() if level >= WRITE]
 
 
 def _row(name: str, service: _Service) -> Ordered:
