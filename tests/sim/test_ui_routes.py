@@ -98,7 +98,7 @@ def test_a_client_agent_tells_its_own_lag_and_the_commits_of_the_leader():
         await asyncio.sleep(20)
         for _ in range(30):
             await send(run, "/v1/kv/a", 1)
-        await asyncio.sleep(20)
+        await asyncio.sleep(30)  # an interval is recorded up to 10 s after its end
         own, led = [await run.json("client1", f"/v1/internal/ui/{whose}-history") for whose in ("agent", "leader")]
         assert (own["Node"], led["Node"], led["Points"][-1]["Leader"]) == ("client1", "server1", "server1")
         assert len(own["Points"]) >= 4 and not any(point["Commits"] for point in own["Points"])
