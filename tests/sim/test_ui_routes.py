@@ -79,12 +79,26 @@ def test_the_summary_says_what_a_token_may_not_see_and_histories_need_their_righ
     simulate(scenario)
 
 
+def test_the_summary_says_what_a_token_may_write_and_what_holds_without_an_intention():
+    async def scenario(site):
+        api = await site.server()
+        for rules, wanted in (
+            (NODES + rule("key_prefix", "", "read"), []),
+            (rule("key", "a", "write") + rule("service_prefix", "w", "write"), ["key", "service"]),
+            (rule("query", "q", "write") + 'operator = "write"', ["query", "mesh"]),
+        ):
+            seen = await api.ok(f"GET {SUMMARY}", token=await api.token(rules))
+            assert (seen["Writes"], seen["AllowsByDefault"]) == (wanted, False)
+
+    simulate(scenario)
+
+
 def test_a_client_agent_tells_its_own_lag_and_the_commits_of_the_leader():
     async def scenario(run):
         await asyncio.sleep(20)
         for _ in range(30):
             await send(run, "/v1/kv/a", 1)
-        await asyncio.sleep(20)
+        await asyncio.sleep(30)  # an interval is recorded up to 10 s after its end
         own, led = [await run.json("client1", f"/v1/internal/ui/{whose}-history") for whose in ("agent", "leader")]
         assert (own["Node"], led["Node"], led["Points"][-1]["Leader"]) == ("client1", "server1", "server1")
         assert len(own["Points"]) >= 4 and not any(point["Commits"] for point in own["Points"])

@@ -2,7 +2,8 @@
 
 The sources need no build step. Each module becomes a function that returns its exports, after those that it imports;
 they are written in a strict form (`import { … } from "./x.js"`, `export` before a declaration), and anything else is
-refused. Comments on lines of their own are left out. Pure but for the reading of the files.
+refused. Comments on lines of their own, annotations of types and indentation are left out, so no string may span
+lines: a line with an odd number of backticks is refused. Pure but for the reading of the files.
 """
 
 from __future__ import annotations
@@ -20,8 +21,12 @@ _IMPORT = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MU
 _EXPORT = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
 _NOTHING = patterns.pattern(r"^export \{\};$", re.MULTILINE)
 _OTHER = patterns.pattern(r"^(?:import|export)\b.*", re.MULTILINE)
+_OPEN_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.MULTILINE)
 _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
 _BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
+_ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
+_INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
+"""With empty lines."""
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
@@ -35,7 +40,7 @@ def script(entry: str, read: Read) -> str:
     return {b};
     })();
     const m1 = (() => {
-    const { b: c } = m0;
+    const {b:c}=m0;
     c();
     return {};
     })();
@@ -55,22 +60,23 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
 
     def imported(found: re.Match[str]) -> str:
         other = _add(posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, inside)
-        return f"const {{ {_renamed(found[1])} }} = {other};" if found[1] else ""
+        return f"const {{{_renamed(found[1])}}}={other};" if found[1] else ""
 
     inside = (*above, path)
     text = _IMPORT.sub(imported, _without_comments(read(path)))
     exports = _EXPORT.findall(text)
     text = _NOTHING.sub("", _EXPORT.sub("", text)).strip()
-    if other := _OTHER.search(text):
+    if other := _OTHER.search(text) or _OPEN_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot be joined: {other[0]}")
+    text = _INDENTATION.sub("", _ANNOTATION.sub("", text))
     name = names[path] = f"m{len(names)}"
     parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")
     return name
 
 
 def _renamed(imports: str) -> str:
-    """`a, b as c` of an import, as a pattern: `a, b: c`."""
-    return ", ".join(" ".join(each.split()).replace(" as ", ": ") for each in imports.split(",") if each.strip())
+    """`a, b as c` of an import, as a pattern: `a,b:c`."""
+    return ",".join(" ".join(each.split()).replace(" as ", ":") for each in imports.split(",") if each.strip())
 
 
 def _without_comments(text: str) -> str:
@@ -84,6 +90,5 @@ def style(entry: str, read: Read) -> str:
     'a { top: 0 }\n\n'
     """
     folder = posixpath.dirname(entry)
-    return _STYLE_IMPORT.sub(
-        lambda found: style(posixpath.join(folder, found[1]), read), _BLOCK_COMMENT.sub("", read(entry))
-    )
+    text = _INDENTATION.sub("", _BLOCK_COMMENT.sub("", read(entry)))
+    return _STYLE_IMPORT.sub(lambda found: style(posixpath.join(folder, found[1]), read), text)

@@ -1,6 +1,7 @@
 /** What the servers' journal of changes tells: since when a check is as it is, and what happened before. */
 
 import { healthOf } from "./health.js";
+import { sentence } from "./words.js";
 
 /**
  * @typedef {import("./types.js").Change} Change
@@ -9,8 +10,11 @@ import { healthOf } from "./health.js";
  * @typedef {{ at: number, isExact: boolean, isFlapping: boolean }} Since not exact: at that time it was so already
  */
 
+export const CHANGES = "/v1/changes";
 const ROWS_MAX = 1000;
-const EVERY = { every: 15_000 };
+/** Seldom, since news makes it ask at once. */
+const EVERY = { every: 60_000 };
+const CLOCK_MS = 15_000;
 /** Nodes that one page asks about one by one, when a busy journal's latest rows do not reach back far enough. */
 const NODES_MAX = 12;
 /** A check flaps when its status changes so often within that time. */
@@ -22,10 +26,12 @@ export class Rows {
   constructor({ Changes, Since, More, Index }) {
     this.index = Index;
     const all = (Changes ?? []).map((change) => ({ ...change, at: Date.parse(change.Time) }));
+    /** Oldest first. @type {Row[]} */
+    this.all = all;
     this.isCut = More;
     /** Nothing is known of the time before. */
     this.from = this.isCut ? (all[0]?.at ?? Date.now()) : Date.parse(Since.Time);
-    /** Oldest first, without those of a check that changed only its definition. @type {Row[]} */
+    /** Without those of a check that changed only its definition. @type {Row[]} */
     this.rows = all.filter((row) => row.Kind !== "check" || row.Op === "delete" || row.Status !== row.PreviousStatus);
     this.byCheck = Map.groupBy(
       this.rows.filter((row) => row.Kind === "check"),
@@ -38,7 +44,7 @@ export class Rows {
 const read = new WeakMap();
 
 /** @param {import("../core/live.js").Live | undefined} source */
-function rowsOf(source) {
+export function rowsOf(source) {
   if (!source?.data) return null;
   const rows = read.get(source.data) ?? new Rows(source.data);
   read.set(source.data, rows);
@@ -54,6 +60,10 @@ export class Journal {
   #page;
   #recent;
   #own;
+  /** @type {import("../core/live.js").Live | undefined} */
+  #registrations;
+  /** @type {import("../core/live.js").Live | undefined} */
+  #rulings;
 
   /**
    * @param {import("../core/page.js").Page} page
@@ -67,11 +77,13 @@ export class Journal {
     let known = moves.data;
     page.onStop(
       moves.listen(() => {
-        if (known) for (const source of [this.#recent, this.#own, ...this.#ofNodes.values()]) source?.hurry();
+        if (known)
+          for (const source of [this.#recent, this.#own, this.#registrations, ...this.#ofNodes.values()])
+            source?.hurry();
         known = moves.data;
       }),
     );
-    const clock = setInterval(page.redraw, EVERY.every);
+    const clock = setInterval(page.redraw, CLOCK_MS);
     page.onStop(() => clearInterval(clock));
   }
 
@@ -85,6 +97,40 @@ export class Journal {
     return rowsOf(this.#own);
   }
 
+  /** The latest changes of all service instances. */
+  get registrations() {
+    return rowsOf((this.#registrations ??= this.#watch("kind=service")));
+  }
+
+  /**
+   * The latest change of the intentions that decide about a connection, or would if they were there.
+   * @param {string} source
+   * @param {string} destination
+   * @param {import("./types.js").Intention | null} deciding
+   */
+  lastRuling(source, destination, deciding) {
+    this.#rulings ??= this.#page.watch(
+      changesPath({ kind: "config", type: "service-intentions", newest: true, limit: ROWS_MAX }),
+      { every: CLOCK_MS },
+    );
+    const byPrecedence = [destination, "*"].flatMap((to) => [source, "*"].map((from) => [from, to]));
+    const place = byPrecedence.findIndex(
+      ([from, to]) => from === deciding?.SourceName && to === deciding.DestinationName,
+    );
+    const pairs = byPrecedence.slice(0, place + 1 || undefined);
+    return rowsOf(this.#rulings)?.all.findLast(({ Name, Fields }) =>
+      pairs.some(
+        ([from, to]) =>
+          to === Name && Fields?.some((field) => field.Name === `Sources.${from}` && field.Old !== field.New),
+      ),
+    );
+  }
+
+  /** Whether a question has had no answer yet, not even a refusal. */
+  get isLoading() {
+    return [this.#recent, this.#own, this.#registrations, ...this.#ofNodes.values()].some((each) => each?.isLoading);
+  }
+
   /** Why nothing is known; empty while the journal answers or is being asked. */
   get unknown() {
     return whyUnknown(this.#own ?? this.#recent) || whyUnknown(this.#recent);
@@ -93,7 +139,7 @@ export class Journal {
   /** @param {Check} check @returns {Since | null} null if nothing is known */
   since(check) {
     const id = idOf(check);
-    const rows = [this.own, this.recent].find((each) => each?.byCheck.has(id)) ?? this.#further(check.Node);
+    const rows = [this.own, this.recent].find((each) => each?.byCheck.has(id)) ?? this.ofNode(check.Node);
     if (!rows) return null;
     const changes = rows.byCheck.get(id) ?? [];
     const last = changes.at(-1);
@@ -121,8 +167,8 @@ export class Journal {
     return this.sinceFirst(checks.filter((check) => healthOf(check) === health));
   }
 
-  /** @param {string} node */
-  #further(node) {
+  /** An answer with the changes of a node's checks; its `from` says how far back. @param {string} node */
+  ofNode(node) {
     if (this.recent?.isCut && !this.#ofNodes.has(node) && this.#ofNodes.size < NODES_MAX)
       this.#ofNodes.set(node, this.#watch(`kind=check&node=${encodeURIComponent(node)}`));
     return rowsOf(this.#ofNodes.get(node)) ?? this.recent;
@@ -130,18 +176,44 @@ export class Journal {
 
   /** @param {string} which */
   #watch(which) {
-    return this.#page.watch(`/v1/changes?${which}&newest&limit=${ROWS_MAX}`, EVERY);
+    return this.#page.watch(`${CHANGES}?${which}&newest&limit=${ROWS_MAX}`, EVERY);
   }
+}
+
+/** The path of a question to the journal; a parameter without a value is left out. @param {Record<string, string | number | boolean | string[]>} parameters */
+export function changesPath(parameters) {
+  const pairs = Object.entries(parameters).flatMap(([name, values]) =>
+    [values]
+      .flat()
+      .filter(Boolean)
+      .map((value) => [name, value === true ? "" : String(value)]),
+  );
+  return `${CHANGES}?${new URLSearchParams(pairs)}`;
+}
+
+/**
+ * Changes that are asked for again when `moves` has news.
+ * @param {import("../core/page.js").Page} page
+ * @param {string} path
+ * @param {import("../core/live.js").Live} moves
+ */
+export function watchChanges(page, path, moves) {
+  const source = page.watch(path, { every: 60_000 });
+  let known = moves.data;
+  page.onStop(
+    moves.listen(() => {
+      if (known !== undefined) source.hurry();
+      known = moves.data;
+    }),
+  );
+  return source;
 }
 
 /** Why a question to the journal has no answer, as a sentence. @param {import("../core/live.js").Live} source */
 export function whyUnknown({ data, error }) {
   if (data || !error) return "";
   if (error.trouble === "denied") return "Your token may not read the journal of changes.";
-  const text = error.message.replace(/\.$/, "");
-  return error.trouble === "absent"
-    ? `${text.charAt(0).toUpperCase()}${text.slice(1)}.`
-    : `The journal does not answer: ${text}.`;
+  return sentence(error.trouble === "absent" ? error.message : `The journal does not answer: ${error.message}`);
 }
 
 /** @param {{ Node?: string, CheckID?: string }} check */

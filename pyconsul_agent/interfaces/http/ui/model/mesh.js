@@ -6,15 +6,16 @@
 import { url } from "../core/api.js";
 import { byHealth } from "./catalog.js";
 import { fleetOf, isLocal } from "./fleet.js";
-import { decidedBy } from "./intentions.js";
+import { decidedBy, isDeniedByDefault } from "./intentions.js";
 
 /**
  * @typedef {import("../core/live.js").Live} Live
  * @typedef {import("./types.js").Neighbor} Row
  * @typedef {"allowed" | "denied" | "partly" | "unknown"} Verdict "partly": by the path, method or header of a request
  * @typedef {{ key: string, name: string, service?: import("./fleet.js").ServiceHealth, note: string, verdict: Verdict,
- *   isAbsent?: boolean, isPossible?: boolean }} Neighbor `note` says why there is no `service`; absent: it surely has no
- *   instance; possible: nobody names this call, but a transparent proxy could make it
+ *   isAbsent?: boolean, isPossible?: boolean, intention?: import("./types.js").Intention | null }} Neighbor `note` says why
+ *   there is no `service`; `intention` decides about an upstream; absent: it surely has no instance;
+ *   possible: nobody names this call, but a transparent proxy could make it
  */
 
 const EVERY = { every: 15_000 };
@@ -37,7 +38,7 @@ export function watchMesh(page, name, summary, intentions) {
   function verdictOf(source, destination, row) {
     if (row) return row.Intention.HasPermissions ? "partly" : row.Intention.Allowed ? "allowed" : "denied";
     const found = decidedBy(source, destination, intentions.data ?? []);
-    if (!found) return "unknown";
+    if (!found) return isDeniedByDefault(fleetOf(summary), intentions) ? "denied" : "unknown";
     return found.Permissions?.length ? "partly" : found.Action === "deny" ? "denied" : "allowed";
   }
 
@@ -69,7 +70,8 @@ export function watchMesh(page, name, summary, intentions) {
       ...declared.map((each) => {
         const verdict = verdictOf(name, each.Name, undefined);
         if (isLocal(each)) return local(each.Name, verdict);
-        const note = each.Type === "service" ? `in ${each.Datacenter}` : "prepared query";
+        const note =
+          each.Type === "service" ? `in ${each.Datacenter}` : each.Type === "peer" ? "of a peer" : "prepared query";
         return {
           key: `${each.Name}\n${note}`,
           name: each.Name,
@@ -103,7 +105,12 @@ export function watchMesh(page, name, summary, intentions) {
       isLoading,
       error: topology?.data ? null : topology?.error,
       isFiltered: Boolean(topology?.data?.FilteredByACLs),
-      upstreams: isLoading ? [] : worstFirst(upstreamsOf(topology?.data?.Upstreams ?? [])),
+      upstreams: isLoading
+        ? []
+        : worstFirst(upstreamsOf(topology?.data?.Upstreams ?? [])).map((each) => ({
+            ...each,
+            intention: decidedBy(name, each.name, intentions.data ?? []),
+          })),
       downstreams: isLoading ? [] : worstFirst(downstreamsOf(topology?.data?.Downstreams ?? [])),
     };
   };

@@ -2,6 +2,7 @@
 
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { releaseOf } from "../model/members.js";
 import { count, duration, number, shortDuration } from "../model/words.js";
 
 /**
@@ -14,6 +15,7 @@ import { count, duration, number, shortDuration } from "../model/words.js";
 
 /** Serf's numbers. @type {Record<number, string>} */
 const STATES = { 1: "alive", 2: "leaving", 3: "left", 4: "failed" };
+const NAMES_MAX = 5;
 /** From here on the agent's log warns too. */
 const EXPIRY_WARNED_S = 28 * 86_400;
 
@@ -22,7 +24,8 @@ export function diagnosisView(diagnosis) {
   return h(
     "section",
     { class: "diagnosis", key: "diagnosis", role: "alert" },
-    h("p", null, diagnosis.Reason || "The servers know why: open the web interface of one of them."),
+    !diagnosis.Findings?.some((finding) => finding.Kind === "no-leader") &&
+      h("p", { class: "reason" }, diagnosis.Reason || "The servers know why: open the web interface of one of them."),
     h(
       "p",
       { class: "soft" },
@@ -66,8 +69,9 @@ export function diagnosisView(diagnosis) {
  * @param {Seen} seen who may not ask autopilot still sees who there is
  */
 export function serversView(servers, seen) {
+  const isOld = Boolean(servers.error) || seen.leader === "";
   /** @type {Server[] | undefined} */
-  const known = servers.data?.Servers;
+  const known = isOld ? undefined : servers.data?.Servers;
   const newest = Math.max(0, ...(known ?? []).map((server) => server.LastIndex));
   return h(
     "section",
@@ -103,7 +107,7 @@ export function serversView(servers, seen) {
               : "The cluster does not survive the loss of a server.",
           ),
         ]
-      : !servers.isLoading && peersView(seen, servers.error?.trouble === "denied"),
+      : isOld && peersView(seen, servers.error?.trouble === "denied"),
   );
 }
 
@@ -182,38 +186,43 @@ export function certificateView(metrics) {
 /** @param {Live} members @param {boolean} seesAll */
 export function membersView(members, seesAll) {
   /** @type {Member[]} */
-  const all = members.data ?? [];
+  const all = members.error ? [] : (members.data ?? []);
   const groups = Object.entries(STATES)
-    .map(([status, state]) => ({ state, members: all.filter((member) => member.Status === Number(status)) }))
-    .filter((group) => group.members.length);
+    .map(([status, state]) => ({ state, named: all.filter((member) => member.Status === Number(status)) }))
+    .filter((group) => group.named.length);
   return h(
     "section",
     { "aria-labelledby": "members" },
     h("h2", { id: "members" }, "Members"),
-    !seesAll && h("p", { class: "soft" }, all.length ? "Only those that you may see." : "Hidden: they need node:read."),
+    members.error && h("p", { class: "soft" }, `Not known. ${members.error.message}`),
+    !seesAll &&
+      !members.error &&
+      h("p", { class: "soft" }, all.length ? "Only those that you may see." : "Hidden: they need node:read."),
     h(
       "dl",
       { class: "facts tight" },
-      groups.map(({ state, members: named }) => [
+      groups.map(({ state, named }) => [
         h("dt", { key: state }, state === "failed" ? h("span", { class: "word critical" }, state) : state),
         h(
           "dd",
           { key: `${state} who` },
-          number(named.length),
           state === "alive"
-            ? null
-            : h(
-                "span",
-                { class: "soft" },
-                " ",
-                named
-                  .slice(0, 5)
-                  .map((member) => member.Name)
-                  .join(", "),
-                named.length > 5 ? " …" : "",
-              ),
+            ? [...Map.groupBy(named, releaseOf)].map(([release, same]) =>
+                h("p", { key: release }, `${number(same.length)} with ${release}`, namesView(same)),
+              )
+            : [number(named.length), namesView(named)],
         ),
       ]),
     ),
   );
+}
+
+/** The first few, servers before clients. @param {Member[]} members */
+function namesView(members) {
+  const isServer = (/** @type {Member} */ member) => Number(member.Tags.role === "consul");
+  const sorted = members.toSorted(
+    (one, other) => isServer(other) - isServer(one) || one.Name.localeCompare(other.Name),
+  );
+  const names = sorted.slice(0, NAMES_MAX).map((member) => member.Name);
+  return h("span", { class: "soft" }, `: ${names.join(", ")}${members.length > NAMES_MAX ? " …" : ""}`);
 }

@@ -1,6 +1,6 @@
 /** One node: its checks and services, how far the others are, and who holds locks from here. */
 
-import { access, url } from "../core/api.js";
+import { url } from "../core/api.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
@@ -9,7 +9,9 @@ import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
 import { healthOf, instanceHealth, isMaintenance, tally, WORST_FIRST } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { ownerOf, removeNode } from "../model/manage.js";
-import { SELF } from "../model/self.js";
+import { MEMBERS, releaseOf } from "../model/members.js";
+import { may } from "../model/rights.js";
+import { isHome, SELF } from "../model/self.js";
 import { count } from "../model/words.js";
 import { checkView, healthWord } from "../parts/check.js";
 import { healthColumns } from "../parts/health-columns.js";
@@ -19,15 +21,16 @@ import { distanceChart } from "../parts/distance-chart.js";
 import { maintenanceButton } from "../parts/maintenance.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
+import { Runs, unknownMark, unknownWord } from "../parts/runs.js";
 import { sessionLines } from "../parts/sessions.js";
 import { sinceView } from "../parts/since.js";
 import { hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
 
-/** @typedef {import("../model/types.js").NodeDump} NodeDump */
-
-/** One key for each agent that runs the checks of such nodes. */
-const RUNNERS = "/v1/kv/_external-checks/?recurse";
+/**
+ * @typedef {import("../model/types.js").Member} Member
+ * @typedef {import("../model/types.js").NodeDump} NodeDump
+ */
 
 /** @type {import("../core/page.js").PageMaker} */
 export function nodePage(page) {
@@ -38,11 +41,11 @@ export function nodePage(page) {
   const sessions = page.watch(url`/v1/session/node/${name}`, { every: 5000 });
   const agent = page.watch(SELF, { every: 600_000 });
   const summary = page.watch(SUMMARY);
+  const members = page.watch(MEMBERS, { every: 60_000 });
   const journal = new Journal(page, node, `node=${encodeURIComponent(name)}`);
   /** @type {{ span?: string }} */
   const state = {};
-  /** @type {import("../core/live.js").Live | undefined} Of a node without an agent only. */
-  let runners;
+  const ofNode = new Runs(page, `node=${encodeURIComponent(name)}`);
 
   const up = { href: to("nodes"), label: "Nodes" };
   return () => [
@@ -55,16 +58,24 @@ export function nodePage(page) {
         const own = Checks.filter((check) => !check.ServiceID).sort(byUrgency);
         const health = instanceHealth(own);
         const owner = ownerOf(name, Checks, agent.data);
-        if (Meta?.["external-node"] === "true") runners ??= page.watch(RUNNERS, { every: 15_000 });
+        const runs = owner === "external" ? ofNode : undefined;
+        const member = isHome(agent.data) && members.data?.find((/** @type {Member} */ each) => each.Name === name);
         return [
           pageHead({
             up,
             title: name,
-            about: h("span", { class: "health-line" }, healthWord(health), copyable(Address, "the address")),
-            actions: [
+            about: h(
+              "span",
+              { class: "health-line" },
+              runs?.isUnknown(own) ? unknownWord() : healthWord(health),
+              copyable(Address, "the address"),
+              member && releaseOf(member),
+            ),
+            actions: may("node", name) && [
               maintenanceButton({ node: name, address: Address }, owner, own.some(isMaintenance)),
               health === "critical" &&
                 owner !== "own" &&
+                (owner !== "elsewhere" || may("operator")) &&
                 h(
                   "button",
                   {
@@ -88,17 +99,17 @@ export function nodePage(page) {
                 "section",
                 { "aria-labelledby": "checks" },
                 h("h2", { id: "checks" }, "Health checks"),
-                runners && runnersView(runners),
+                runs?.nodeView(),
                 own.length
                   ? h(
                       "ul",
                       { class: "checks" },
-                      own.map((check) => checkView(check, journal)),
+                      own.map((check) => checkView(check, journal, { runs })),
                     )
                   : h("p", { class: "soft" }, "This node has no checks of its own."),
               ),
               timelineView({ journal, checks: Checks, state, redraw: page.redraw }),
-              servicesView(node.data, fleetOf(summary), journal),
+              servicesView(node.data, fleetOf(summary), journal, runs),
             ),
             h(
               "aside",
@@ -108,7 +119,7 @@ export function nodePage(page) {
                 "section",
                 { "aria-labelledby": "sessions" },
                 h("h2", { id: "sessions" }, "Lock sessions"),
-                sessionLines(sessions.data ?? []),
+                sessionLines(sessions),
               ),
               Boolean(ID || Object.values(Meta ?? {}).some(Boolean)) &&
                 h(
@@ -133,22 +144,8 @@ export function nodePage(page) {
   ];
 }
 
-/** Who runs the checks of a node that has no agent. @param {import("../core/live.js").Live} runners */
-function runnersView({ data, error, isFiltered }) {
-  const running = (data ?? []).filter((/** @type {import("../model/types.js").Entry} */ key) => key.Session).length;
-  const isNone = !running && !isFiltered && !access.isClosed && (data || error?.trouble === "missing");
-  return h(
-    "p",
-    { class: isNone ? "problem" : "soft" },
-    "This node has no agent. ",
-    isNone
-      ? "No agent has external_checks enabled, so its checks may be out of date."
-      : `Its HTTP and TCP checks are run by ${running ? count(running, "agent") : "the agents"} with external_checks.`,
-  );
-}
-
-/** @param {NodeDump} node @param {import("../model/fleet.js").Fleet} fleet @param {Journal} journal */
-function servicesView(node, fleet, journal) {
+/** @param {NodeDump} node @param {import("../model/fleet.js").Fleet} fleet @param {Journal} journal @param {Runs} [runs] */
+function servicesView(node, fleet, journal, runs) {
   const rows = node.Services.map((service) => {
     const checks = withSidecar(
       fleet,
@@ -173,7 +170,7 @@ function servicesView(node, fleet, journal) {
         h(
           "li",
           { key: service.ID },
-          healthColumns(tally([health]), { isQuiet: true }),
+          runs?.isUnknown(checks) ? unknownMark() : healthColumns(tally([health]), { isQuiet: true }),
           h(
             "a",
             { href: to("services", service.Service, "instances", node.Node, service.ID, "health-checks") },
@@ -182,7 +179,7 @@ function servicesView(node, fleet, journal) {
           h("span", { class: "soft" }, service.ID === service.Service ? "" : service.ID),
           h("code", null, service.Port ? `:${service.Port}` : ""),
           sinceView(journal.sinceFirst(checks.filter((check) => health !== "passing" && healthOf(check) === health))),
-          healthWord(health),
+          runs?.isUnknown(checks) ? unknownWord() : healthWord(health),
         ),
       ),
     ),

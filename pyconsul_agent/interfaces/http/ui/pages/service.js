@@ -18,6 +18,7 @@ import { intentionLine } from "../parts/intention-line.js";
 import { behindView, GATEWAYS, neighborsView } from "../parts/mesh.js";
 import { pageHead, tabs } from "../parts/page-head.js";
 import { reachView } from "../parts/reach.js";
+import { Runs, unknownWord } from "../parts/runs.js";
 import { searchField } from "../parts/search.js";
 import { empty, emptyList, hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
@@ -29,7 +30,7 @@ import { topologyView } from "./topology.js";
  * @typedef {import("../model/types.js").Instance} Instance
  * @typedef {import("../core/page.js").Page} Page
  * @typedef {import("../core/live.js").Live} Live
- * @typedef {{ name: string, summary: Live, agent: Live, journal: Journal }} Subject
+ * @typedef {{ name: string, summary: Live, agent: Live, journal: Journal, runs: Runs }} Subject
  * @typedef {(page: Page, subject: Subject) => (all: Instance[]) => import("../core/view.js").Child} Tab
  */
 
@@ -52,7 +53,11 @@ export function servicePage(page) {
   const summary = page.watch(SUMMARY);
   const agent = page.watch(SELF, { every: 600_000 });
   const journal = new Journal(page, summary, `service=${encodeURIComponent(name)}`);
-  const tab = TABS[shown][1](page, { name, summary, agent, journal });
+  const runs = new Runs(
+    page,
+    `filter=${encodeURIComponent(`ServiceID == "" or ServiceName == ${JSON.stringify(name)}`)}`,
+  );
+  const tab = TABS[shown][1](page, { name, summary, agent, journal, runs });
   const join = memo((/** @type {Instance[]} */ all, /** @type {import("../model/fleet.js").Fleet} */ fleet) =>
     all
       .map((each) => ({ ...each, Checks: withSidecar(fleet, each.Node.Node, each.Service, each.Checks) }))
@@ -67,7 +72,7 @@ export function servicePage(page) {
       pageHead({
         up,
         title: name,
-        about: all.length > 0 && healthLine(tally(all.map((instance) => instanceHealth(instance.Checks)))),
+        about: aboutView(all, runs),
         actions:
           dashboard && h("a", { class: "button", href: dashboard, target: "_blank", rel: "noreferrer" }, "Metrics"),
       }),
@@ -85,12 +90,22 @@ export function servicePage(page) {
   return () => whenFound(instances, { up, title: name }, view, summary.isLoading ? summary : agent);
 }
 
+/** @param {Instance[]} all @param {Runs} runs */
+function aboutView(all, runs) {
+  const known = all.filter((instance) => !runs.isUnknown(instance.Checks));
+  return [
+    known.length > 0 && healthLine(tally(known.map((instance) => instanceHealth(instance.Checks)))),
+    known.length < all.length &&
+      unknownWord(`The health of ${count(all.length - known.length, "instance")} is not known`),
+  ];
+}
+
 /** @type {Tab} */
-function instancesTab(page, { name, summary, agent, journal }) {
+function instancesTab(page, { name, summary, agent, journal, runs }) {
   const intentions = page.watch(INTENTIONS, EVERY);
   const ingress = page.watch(url`/v1/health/ingress/${name}`, EVERY);
   const mesh = watchMesh(page, name, summary, intentions);
-  const list = instanceList(page, agent, journal);
+  const list = instanceList(page, agent, journal, runs);
   /** @type {Live | undefined} Of a gateway only. */
   let behind;
   return (all) => {
@@ -118,14 +133,14 @@ function instancesTab(page, { name, summary, agent, journal }) {
           agent.data,
           Boolean(ingress.data?.length),
         ),
-        intentionsView(name, intentions.data ?? []),
+        intentionsView(name, intentions),
       ),
     );
   };
 }
 
-/** @param {Page} page @param {Live} agent @param {Journal} journal */
-function instanceList(page, agent, journal) {
+/** @param {Page} page @param {Live} agent @param {Journal} journal @param {Runs} runs */
+function instanceList(page, agent, journal, runs) {
   const [, , node = "", id = ""] = page.route.rest;
   /** What somebody opened or closed by hand. @type {Map<string, boolean>} */
   const opened = new Map(node ? [[`${node} ${id}`, true]] : []);
@@ -151,6 +166,7 @@ function instanceList(page, agent, journal) {
             isOpen: opened.get(key) ?? (instanceHealth(instance.Checks) !== "passing" || all.length === 1),
             onToggle: (isOpen) => (opened.set(key, isOpen), page.redraw()),
             self: agent.data,
+            runs,
             journal,
           });
         }),
@@ -188,13 +204,19 @@ function timelineTab(page, { name, summary, journal }) {
   const state = {};
   return (all) => {
     const nodes = new Set(all.map((instance) => instance.Node.Node));
+    // Also the nodes that it has left: the failure of one may be why.
+    const left = journal.own?.rows.filter((row) => row.Kind === "service" && !nodes.has(row.Node ?? "")) ?? [];
+    const leftAt = new Map(left.map((row) => [row.Node ?? "", row.Index]));
     const { byName, seesAll } = fleetOf(summary);
     if (!all.length && !seesAll && journal.own?.rows.length === 0) return emptyList("", "", true);
     return timelineView({
       journal,
       checks: all.flatMap((instance) => instance.Checks),
+      nodes: new Set([...nodes, ...leftAt.keys()]),
       isRelated: (row) =>
-        row.ServiceID ? byName.get(row.ServiceName ?? "")?.sidecarOf === name : nodes.has(row.Node ?? ""),
+        row.ServiceID
+          ? byName.get(row.ServiceName ?? "")?.sidecarOf === name
+          : row.Index <= (leftAt.get(row.Node ?? "") ?? Infinity),
       state,
       redraw: page.redraw,
     });
@@ -216,8 +238,11 @@ function textOf(instance) {
     .toLowerCase();
 }
 
-/** @param {string} name @param {import("../model/types.js").Intention[]} all */
-function intentionsView(name, all) {
+/** @param {string} name @param {Live} intentions */
+function intentionsView(name, { data, error }) {
+  /** @type {import("../model/types.js").Intention[]} */
+  const all = data ?? [];
+  const none = access.isClosed ? "None that you may see names this service." : "None names this service.";
   const own = all.filter((intention) => [intention.SourceName, intention.DestinationName].includes(name));
   return h(
     "section",
@@ -235,10 +260,6 @@ function intentionsView(name, all) {
             ),
           ),
         )
-      : h(
-          "p",
-          { class: "soft" },
-          access.isClosed ? "None that you may see names this service." : "None names this service.",
-        ),
+      : h("p", { class: "soft" }, data ? none : error && `Not known. ${error.message}`),
   );
 }

@@ -5,12 +5,14 @@ import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
 import { instanceHealth, isMaintenance, tally } from "../model/health.js";
 import { deregister, hasAgent, ownerOf } from "../model/manage.js";
+import { may } from "../model/rights.js";
 import { checkView, healthWord } from "./check.js";
 import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
 import { maintenanceButton } from "./maintenance.js";
 import { attempt } from "./notice.js";
+import { unknownMark, unknownWord } from "./runs.js";
 import { tagLinks } from "./tags.js";
 
 /**
@@ -27,13 +29,14 @@ export function addressOf({ Node, Service }) {
 /**
  * @param {Instance} instance
  * @param {{ isOpen: boolean, onToggle: (isOpen: boolean) => void,
- *   self?: import("../model/self.js").Self, journal: import("../model/journal.js").Journal }} options `self` is the agent
- *   that serves this page
+ *   self?: import("../model/self.js").Self, journal: import("../model/journal.js").Journal,
+ *   runs: import("./runs.js").Runs }} options `self` is the agent that serves this page
  */
-export function instanceView(instance, { isOpen, onToggle, self, journal }) {
+export function instanceView(instance, { isOpen, onToggle, self, journal, runs }) {
   const { Node, Service, Checks } = instance;
   const health = instanceHealth(Checks);
   const owner = ownerOf(Node.Node, Checks, self);
+  const isUnknown = runs.isUnknown(Checks);
   return h(
     "li",
     { key: `${Node.Node} ${Service.ID}` },
@@ -48,11 +51,11 @@ export function instanceView(instance, { isOpen, onToggle, self, journal }) {
       h(
         "summary",
         null,
-        healthColumns(tally([health]), { isQuiet: true }),
+        isUnknown ? unknownMark() : healthColumns(tally([health]), { isQuiet: true }),
         h("b", null, Service.ID),
         h("span", { class: "soft" }, Node.Node),
         h("code", null, addressOf(instance)),
-        healthWord(health),
+        isUnknown ? unknownWord() : healthWord(health),
       ),
       isOpen &&
         h(
@@ -61,9 +64,12 @@ export function instanceView(instance, { isOpen, onToggle, self, journal }) {
           h(
             "ul",
             { class: "checks" },
-            [...Checks]
-              .sort(byUrgency)
-              .map((check) => checkView(check, journal, Boolean(check.ServiceID) && check.ServiceID !== Service.ID)),
+            [...Checks].sort(byUrgency).map((check) =>
+              checkView(check, journal, {
+                isOfSidecar: Boolean(check.ServiceID) && check.ServiceID !== Service.ID,
+                runs: owner === "external" ? runs : undefined,
+              }),
+            ),
           ),
           !Checks.length && h("p", { class: "soft" }, "No checks: it counts as healthy as long as it is registered."),
           h(
@@ -82,12 +88,18 @@ export function instanceView(instance, { isOpen, onToggle, self, journal }) {
           h(
             "div",
             { class: "actions" },
-            maintenanceButton(
-              { node: Node.Node, address: Node.Address, service: Service.ID },
-              owner,
-              Checks.some((check) => isMaintenance(check) && check.ServiceID === Service.ID),
-            ),
-            h("button", { type: "button", class: "danger", onclick: () => void forget(instance, owner) }, "Deregister"),
+            may("service", Service.Service) &&
+              maintenanceButton(
+                { node: Node.Node, address: Node.Address, service: Service.ID },
+                owner,
+                Checks.some((check) => isMaintenance(check) && check.ServiceID === Service.ID),
+              ),
+            (may("service", Service.Service) || (owner !== "own" && may("node", Node.Node))) &&
+              h(
+                "button",
+                { type: "button", class: "danger", onclick: () => void forget(instance, owner) },
+                "Deregister",
+              ),
           ),
         ),
     ),

@@ -1,17 +1,22 @@
 /** Sessions: the processes that hold locks. */
 
-import { put, url } from "../core/api.js";
+import { access, put, url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { may } from "../model/rights.js";
 import { duration } from "../model/words.js";
 import { confirmed } from "./dialog.js";
 import { attempt } from "./notice.js";
 
 /** @typedef {import("../model/types.js").Session} Session */
 
-/** @param {Session[]} all @param {{ withNode?: boolean }} [options] */
-export function sessionLines(all, { withNode = false } = {}) {
-  if (!all.length) return h("p", { class: "soft" }, "None: nobody holds a lock.");
+/** @param {import("../core/live.js").Live} sessions @param {{ withNode?: boolean }} [options] */
+export function sessionLines({ data, error }, { withNode = false } = {}) {
+  if (data === undefined) return error && h("p", { class: "soft" }, `Not known. ${error.message}`);
+  /** @type {Session[]} */
+  const all = data ?? [];
+  if (!all.length)
+    return h("p", { class: "soft" }, access.isClosed ? "None that you may see." : "None: nobody holds a lock.");
   return h(
     "ul",
     { class: "lines" },
@@ -22,16 +27,17 @@ export function sessionLines(all, { withNode = false } = {}) {
         h("b", { title: session.ID }, session.Name || session.ID.slice(0, 8)),
         withNode && h("a", { href: to("nodes", session.Node, "lock-sessions") }, session.Node),
         h("span", { class: "soft" }, session.TTL && `TTL ${duration(Number.parseInt(session.TTL, 10))}`),
-        h(
-          "button",
-          {
-            type: "button",
-            class: "plain",
-            "aria-label": `End the session ${session.Name || session.ID}`,
-            onclick: () => void endSession(session),
-          },
-          "End",
-        ),
+        may("session", session.Node) &&
+          h(
+            "button",
+            {
+              type: "button",
+              class: "plain",
+              "aria-label": `End the session ${session.Name || session.ID}`,
+              onclick: () => void endSession(session),
+            },
+            "End",
+          ),
       ),
     ),
   );
