@@ -1,6 +1,5 @@
 """One seed of the journal of changes: writers of every kind, readers at every agent, faults, restores and compaction.
 
-
 Restores take writes back, which the checkers of `sim.run` forbid; so this is a run of its own. It ends with one of
 `ENDINGS`, after which the indexes of before mean something else, or a server builds its journal from the whole log.
 """
