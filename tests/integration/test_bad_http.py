@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from tests.integration.test_bad_input import RSS_GROWTH_MAX
+from tests.integration.bad_input_support import RSS_GROWTH_MAX
 from tests.support.addresses import own
 from tests.support.agents import Agent
 from tests.support.sockets import dial, send

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire import msgpack, netrpc, xds
-from tests.sim.test_xds import ON, REGISTER, subscribed, web
+from tests.sim.xds_support import ON, REGISTER, subscribed, web
 from tests.support.acl_cluster import rule, simulate
 
 TESTS = Path(__file__).resolve().parents[1]

@@ -21,7 +21,7 @@ from pyconsul_agent.wire.gossip_crypto import NONCE_LENGTH, seal_packet, seal_st
 from pyconsul_agent.wire.gossip_packet import add_crc, compress_message, open_packet_body, pack_compounds
 from pyconsul_agent.wire.gossip_stream import StreamReader
 from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, UserEventMessage, encode, encode_tags
-from tests.integration.test_bad_input import lzw_bomb
+from tests.integration.bad_input_support import lzw_bomb
 from tests.security.gossip_peer import LAN_PORT, SILENCE_S, Stranger, exchange
 from tests.support.addresses import own
 from tests.support.agents import Agent

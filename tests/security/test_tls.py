@@ -10,7 +10,7 @@ from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.memory_net import run
-from tests.unit.runtime.test_rpc_tls import AT, OK, VERIFIED, leader_of, tls, world
+from tests.unit.runtime.rpc_tls_support import AT, OK, VERIFIED, leader_of, tls, world
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.sim.test_cluster import run_example
+from tests.sim.cluster_support import run_example
 
 
 def with_agents(scenario, version="1.10.11", **flags):

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.server.leader.loop import RECONCILE_INTERVAL_S
 from pyconsul_agent.server.leader.session_ttl import UNKNOWN_S_MIN
 from pyconsul_agent.structs.raft import Suffrage
-from tests.sim.test_cluster import another_leader, run_example
+from tests.sim.cluster_support import another_leader, run_example
 
 NO_CHECKS = {"Checks": [], "NodeChecks": []}
 

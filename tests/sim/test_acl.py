@@ -21,13 +21,11 @@ from pyconsul_agent.structs.acl_methods import GET_POLICY
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.methods import INTERNAL_EVENT_FIRE, STATUS_PING
 from pyconsul_agent.structs.requests import KeyRequest
+from tests.sim.acl_support import NODES, SOME_ID, WEB
 from tests.support.acl_cluster import ROOT, rule, simulate
 
 DENIED, UNKNOWN = (403, "Permission denied"), (403, "ACL not found")
-NODES = rule("node_prefix", "", "read")
 DISCOVERY = NODES + rule("service", "web", "read")
-SOME_ID = "11111111-2222-4333-8444-555555555555"
-WEB = {"Node": "n1", "ID": SOME_ID, "Address": "10.9.0.1", "Service": {"Service": "web", "Port": 80}}
 FILTERED = "x-consul-results-filtered-by-acls"
 OPEN_ROUTES = {
     "GET /v1/acl/info/", "GET /v1/acl/replication", "GET /v1/agent/connect/ca/roots", "GET /v1/catalog/datacenters",

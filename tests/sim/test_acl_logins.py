@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS
 from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_S
+from tests.sim.acl_logins_support import binding, claims, jwt_method
 from tests.support.acl_cluster import USER_ADDRESS, rule, simulate
 from tests.support.certificates import Authority, ed25519_key, p256_key, rsa_key
 from tests.support.identity_provider import HANGS, Provider, encoded, jwt, key_set, public_pem
@@ -15,19 +16,6 @@ from tests.support.identity_provider import HANGS, Provider, encoded, jwt, key_s
 KEY = p256_key()
 NO_KEY = "no known key successfully validated the token signature"
 DISCOVERY = "/.well-known/openid-configuration"
-
-
-def claims(site, *, age_s=0, **more):
-    now = site.env.clock.wall_ns() // 10**9 - age_s
-    return {"sub": "Web", "iat": now, "exp": now + 3600, **more}
-
-
-def jwt_method(**config):
-    return {"Name": "m", "Type": "jwt", "Config": {"ClaimMappings": {"sub": "name"}, **config}}
-
-
-def binding(kind="service", name="${value.name}", **more):
-    return {"AuthMethod": "m", "BindType": kind, "BindName": name, **more}
 
 
 async def server_with(site, auth_method, *bindings):

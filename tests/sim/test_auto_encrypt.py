@@ -15,7 +15,7 @@ from pyconsul_agent.server.anonymous import AgentCertificates
 from pyconsul_agent.sim.certificates import NAMES, SETTINGS, secure
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.wire.netrpc import FirstByte
-from tests.sim.test_connect_ca import CONFIGURE, LEAF, active, builtin
+from tests.sim.connect_ca_support import CONFIGURE, LEAF, active, builtin
 from tests.support.acl_cluster import API, ROOT, rule, simulate
 
 

@@ -16,31 +16,15 @@ from pyconsul_agent.server.ca import csr as requests
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED, CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN, INTERNAL_INTENTION_UPSTREAMS
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
+from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin, chain
 from tests.support.acl_cluster import ROOT, rule, simulate
 
-ON = {"enabled": True}
 HOURLY = {**ON, "ca_config": {"leaf_cert_ttl": "1h"}}
-ROOTS, LEAF = "GET /v1/connect/ca/roots", "GET /v1/agent/connect/ca/leaf/web"
-CONFIGURE = "PUT /v1/connect/ca/configuration"
-WEB = "spiffe://x.consul/ns/default/dc/dc1/svc/web"
 QUIET = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}
-
-
-def builtin(**config):
-    return {"Provider": "consul", "Config": config}
 
 
 def read_request(text):
     return requests.read_request(text, AgentTLS().server_name)
-
-
-def chain(leaf):
-    return x509.load_pem_x509_certificates(leaf["CertPEM"].encode())
-
-
-async def active(api):
-    (root,) = (root for root in (await api.ok(ROOTS))["Roots"] if root["Active"])
-    return issuing.load_certificate(root["RootCert"])
 
 
 async def sign(api, uri, token=ROOT):

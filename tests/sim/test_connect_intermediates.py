@@ -1,7 +1,6 @@
 """CAs that sign with an intermediate, in virtual time: secondary datacenters, and Vault."""
 
 import asyncio
-from itertools import count, pairwise
 
 import pytest
 
@@ -11,38 +10,15 @@ from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.structs.config_kinds import KINDS
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
-from tests.sim.test_connect_ca import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin, chain
+from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin
+from tests.sim.connect_intermediates_support import DAY_S, ON_VAULT, VAULT, path_to, vault_of
 from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
-from tests.support.vault import TOKEN, Vault
-
-DAY_S = 86400
-NAMES = count()
-VAULT = {"Address": f"http://{USER_ADDRESS}:8200", "Token": TOKEN, "RootPKIPath": "root", "IntermediatePKIPath": "dc1/"}
-ON_VAULT = {**ON, "ca_provider": "vault", "ca_config": VAULT}
-
-
-async def path_to(root, api):
-    """The chain of a new leaf, which must lead to `root`."""
-    found = chain(await api.ok(f"{LEAF}{next(NAMES)}"))
-    for child, parent in pairwise([*found, root]):
-        child.verify_directly_issued_by(parent)
-    return found
+from tests.support.vault import TOKEN
 
 
 async def secondary_of(site, primary, token=ROOT, connect=ON):
     flags = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": token}}
     return await site.server("secondary", connect=connect, **flags)
-
-
-async def vault_of(site, port=8200):
-    def now():
-        server = site.cluster.nodes.get("server")
-        return site.env.clock.wall_ns() / 1e9 + (server.host.wall_offset_s if server else 0)
-
-    vault = Vault(now)
-    vault.period_s = 10_000 * DAY_S
-    await site.env.net.listen(vault.protocol, USER_ADDRESS, port)
-    return vault
 
 
 async def days_pass(site, days):

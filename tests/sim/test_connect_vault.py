@@ -11,8 +11,8 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
 from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
 from pyconsul_agent.sim.disk import SimFiles
-from tests.sim.test_connect_ca import CONFIGURE, ON, ROOTS, active
-from tests.sim.test_connect_intermediates import ON_VAULT, VAULT, path_to, vault_of
+from tests.sim.connect_ca_support import CONFIGURE, ON, ROOTS, active
+from tests.sim.connect_intermediates_support import ON_VAULT, VAULT, path_to, vault_of
 from tests.support.acl_cluster import USER_ADDRESS, simulate
 from tests.support.vault import Mount
 

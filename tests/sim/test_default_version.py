@@ -10,8 +10,8 @@ from pyconsul_agent.interfaces.http.server.later_errors import reworded
 from pyconsul_agent.server.endpoints.operator import RaftOperator
 from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER
 from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, STORED, VersionGate
+from tests.sim.cluster_support import another_leader, run_example
 from tests.sim.single import register, send, with_agents
-from tests.sim.test_cluster import another_leader, run_example
 
 ENTRY = "/v1/config/service-defaults/web"
 LOCALITY = {"Name": "web", "Locality": {"Region": "r"}}

@@ -11,9 +11,9 @@ from pyconsul_agent.interfaces.dns.plan import Absent, Branch, NodeLookup, Servi
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.version import DEFAULT, REFERENCE
 from pyconsul_agent.wire import dns
+from tests.sim.cluster_support import run_example
+from tests.sim.dns_support import DNS_PORT, addresses, ask
 from tests.sim.single import register, send
-from tests.sim.test_cluster import run_example
-from tests.sim.test_dns import DNS_PORT, addresses, ask
 from tests.support.acl_cluster import rule, simulate
 
 FLAGS = {"servers": 1, "ports": {"dns": DNS_PORT}}

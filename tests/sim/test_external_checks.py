@@ -10,8 +10,8 @@ import pytest
 from pyconsul_agent.server.endpoints import txn
 from pyconsul_agent.state import health
 from pyconsul_agent.version import VersionGate
+from tests.sim.cluster_support import run_example
 from tests.sim.single import register, send
-from tests.sim.test_cluster import run_example
 from tests.support.acl_cluster import rule, simulate
 from tests.support.check_target import TARGET, Target
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.sim.single import send, with_agents
-from tests.sim.test_versions import EACH_VERSION
+from tests.sim.versions_support import EACH_VERSION
 from tests.support.acl_cluster import simulate
 
 

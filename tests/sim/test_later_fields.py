@@ -12,20 +12,14 @@ from pyconsul_agent.structs.methods import CATALOG_REGISTER
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson, gojson_reader
+from tests.sim.dns_support import DNS_PORT, ask
+from tests.sim.later_fields_support import restart
 from tests.sim.single import register, send, with_agents
-from tests.sim.test_dns import DNS_PORT, ask
-from tests.unit.app.test_unsupported import options
+from tests.unit.app.unsupported_support import options
 
 LOCALITY = {"Region": "eu", "Zone": "eu-1"}
 PORTS = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "Query", "Port": 81, "Default": False}]
 SESSION_CHECK = {"CheckID": "c", "Type": "session", "Definition": {"SessionName": "s"}}
-
-
-async def restart(run, name):
-    await run.nodes[name].stop()
-    run.nodes[name].start()
-    await run.alive()
-    await run.cluster.ready()
 
 
 def test_locality_and_ports_reach_every_reader_and_outlive_restarts():

@@ -8,8 +8,8 @@ import pytest
 from pyconsul_agent.config.options import Limits
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.wire import dns
+from tests.sim.dns_support import DNS_PORT, ask
 from tests.sim.single import send, with_agents
-from tests.sim.test_dns import DNS_PORT, ask
 
 
 async def statuses(run, node, method, path, count=15):

@@ -24,8 +24,8 @@ from pyconsul_agent.wire.go.hashstructure import of_value
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
 from pyconsul_agent.wire.raw_message import RawMessage
 from pyconsul_agent.wire.snapshot_records import records_of
-from tests.sim.test_cluster import run_example
-from tests.unit.state.test_fsm_snapshot import machine, written
+from tests.sim.cluster_support import run_example
+from tests.unit.state.fsm_snapshot_support import machine, written
 
 VECTORS = Path(__file__).resolve().parents[2] / "conformance" / "vectors" / "1.16"
 ROOT = "8a1cf1a0-0000-4000-8000-000000000001"

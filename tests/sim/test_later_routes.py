@@ -11,8 +11,8 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.methods import HEALTH_SERVICE_NODES
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.version import VERSION
+from tests.sim.cluster_support import another_leader, run_example
 from tests.sim.single import register, send, with_agents
-from tests.sim.test_cluster import another_leader, run_example
 
 TRANSFER = "/v1/operator/raft/transfer-leader"
 PROXY = {"Kind": "connect-proxy", "Service": "web-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "web"}}

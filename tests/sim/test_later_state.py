@@ -3,10 +3,10 @@
 import asyncio
 from ipaddress import ip_address
 
+from tests.sim.dns_support import DNS_PORT, ask
 from tests.sim.single import register, send, with_agents
-from tests.sim.test_dns import DNS_PORT, ask
-from tests.sim.test_versions import EACH_VERSION
-from tests.unit.state.test_fsm_kept import EAST, proto
+from tests.sim.versions_support import EACH_VERSION
+from tests.unit.state.fsm_kept_support import EAST, proto
 
 MESH = {"connect": {"enabled": True}}
 

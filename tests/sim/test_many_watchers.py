@@ -15,8 +15,8 @@ from pyconsul_agent.runtime.rpc import decoded_replies
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.sim.http_client import read_answer
 from pyconsul_agent.wire.go import gojson
+from tests.sim.cluster_support import run_example
 from tests.sim.single import send
-from tests.sim.test_cluster import run_example
 
 WATCHERS = 12
 SECRET = "00000000-0000-4000-8000-000000000001"

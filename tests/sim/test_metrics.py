@@ -13,9 +13,9 @@ from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.structs.system import TombstoneRequest
 from pyconsul_agent.telemetry.names import DECLARED, VARYING
 from pyconsul_agent.wire.msgpack import encode
-from tests.sim.test_acl_logins import binding, claims, jwt_method
-from tests.sim.test_cluster import Example
-from tests.sim.test_dns import DNS_PORT, ask
+from tests.sim.acl_logins_support import binding, claims, jwt_method
+from tests.sim.cluster_support import Example
+from tests.sim.dns_support import DNS_PORT, ask
 from tests.support.acl_cluster import simulate
 from tests.support.certificates import p256_key
 from tests.support.identity_provider import jwt, public_pem

@@ -14,7 +14,7 @@ import pytest
 
 from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.sim.raft.storage import RaftDisk
-from tests.sim.test_cluster import another_leader, run_example
+from tests.sim.cluster_support import another_leader, run_example
 
 POISON = b"\x02\xc1not msgpack"
 """A KVS command whose body cannot be decoded."""

@@ -10,30 +10,11 @@ from pyconsul_agent.sim.checkers.leader_soon import LeaderSoon
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.run import PROFILES, run_seed
 from pyconsul_agent.structs.raft import Suffrage
-from tests.sim.test_cluster import run_example
+from tests.sim.cluster_support import run_example
+from tests.sim.named_moves_support import IMAGE, names, one_cluster
 
-IMAGE = {"rejoin_after_leave": True}
-"""What the image is configured with."""
 ADDRESSES = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
 ORDERS = list(itertools.permutations(range(3)))[1:]
-
-
-def names(run):
-    return [node.name for node in run.cluster.servers]
-
-
-async def one_cluster(run, within_s=10, *, servers=None):
-    """All of them follow one leader, which has them all in its configuration at their present addresses."""
-    servers = [run.nodes[name] for name in servers or names(run)]
-
-    def whole():
-        leader = run.cluster.leader
-        if leader is None or any(not node.running or node.raft.leader_id != leader.agent.node_id for node in servers):
-            return False
-        there = {server.id: server.address for server in leader.raft.configuration()[0].servers or ()}
-        return all(there.get(node.agent.node_id) == f"{node.ip}:8300" for node in servers)
-
-    await run.cluster.until("one cluster", whole, within_s)
 
 
 @pytest.mark.parametrize("order", ORDERS, ids=lambda order: "".join(str(place + 1) for place in order))

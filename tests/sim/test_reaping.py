@@ -7,8 +7,8 @@ import pytest
 
 from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.sim.world import World
+from tests.sim.cluster_support import Example
 from tests.sim.single import send
-from tests.sim.test_cluster import Example
 
 AFTER_S = 180.0
 

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from pyconsul_agent.sim.world import World
-from tests.sim.test_cluster import Example
+from tests.sim.cluster_support import Example
 
 
 async def exchange(example, node, method, path, body=b""):

@@ -4,8 +4,9 @@ import asyncio
 
 from pyconsul_agent.telemetry.recorder import Recorder
 from pyconsul_agent.telemetry.registry import Interval
+from tests.sim.acl_support import NODES, WEB
 from tests.sim.single import register, send, with_agents
-from tests.sim.test_acl import NODES, WEB, rule, simulate
+from tests.support.acl_cluster import rule, simulate
 
 SUMMARY = "/v1/internal/ui/health-summary"
 

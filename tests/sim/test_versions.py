@@ -9,10 +9,11 @@ import pytest
 
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.dns import NXDOMAIN
+from tests.sim.cluster_support import run_example
+from tests.sim.dns_support import DNS_PORT, ask
 from tests.sim.single import register, send, with_agents
-from tests.sim.test_cluster import run_example
-from tests.sim.test_dns import DNS_PORT, ask
-from tests.unit.app.test_unsupported import options
+from tests.sim.versions_support import EACH_VERSION
+from tests.unit.app.unsupported_support import options
 
 
 @pytest.mark.parametrize(("given", "shown"), [("1.10.11", "1.10.11"), ("1.16.4", "1.16.4"), ("1.22", "1.22.0")])
@@ -29,9 +30,6 @@ def test_clients_and_members_see_the_presented_version(given, shown):
 def test_another_version_is_refused_with_the_choices():
     with pytest.raises(ConfigError, match=r"present_version cannot be '1.9'. Must be one of 1.10.11, 1.16.4, 1.22"):
         options(present_version="1.9")
-
-
-EACH_VERSION = pytest.mark.parametrize(("version", "later"), [("1.10.11", False), ("1.16.4", True)])
 
 
 @EACH_VERSION

@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
-from tests.sim.test_xds import ON, PUBLIC, REGISTER, SOMEBODY_MAY, subscribed, web
+from tests.sim.xds_support import ON, PUBLIC, REGISTER, SOMEBODY_MAY, subscribed, web
 from tests.support.acl_cluster import rule, simulate
 
 CONFIG = "PUT /v1/config"

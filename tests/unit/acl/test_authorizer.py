@@ -24,7 +24,7 @@ from pyconsul_agent.structs.acl import (
 )
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.wire.go.gojson_reader import decode
-from tests.unit.acl.test_rules import recorded, token_of
+from tests.unit.acl.rules_support import recorded, token_of
 
 
 class Recording:

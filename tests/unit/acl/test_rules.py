@@ -1,8 +1,6 @@
 """Texts of policies: what a real server took, refused, and with which words (conformance/golden/http, acl/*)."""
 
 import base64
-import json
-from pathlib import Path
 
 import pytest
 
@@ -10,21 +8,10 @@ from pyconsul_agent.acl.rules import CHARACTERS_MAX, parse_rules
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.state.acl import policy_hash, role_hash, token_hash
-from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
+from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY, READ_ONLY_POLICY
 from pyconsul_agent.wire.go.gojson_reader import decode
-
-GOLDEN = Path(__file__).resolve().parents[3] / "conformance" / "golden" / "http"
-
-
-def recorded(name):
-    """Each step of a recorded scenario with its answer: status, and the JSON or text of its body."""
-    steps = json.loads((GOLDEN / "scenarios" / "acl" / f"{name}.json").read_text())["steps"]
-    answers = json.loads((GOLDEN / "transcripts" / "acl" / f"{name}.json").read_text())["steps"]
-    for step, answer in zip(steps, answers, strict=True):
-        body = answer.get("body") or {}
-        yield step, answer["status"], body.get("json", body.get("text"))
-
+from tests.unit.acl.rules_support import recorded, token_of
 
 WRITTEN = [
     (step["json"]["Rules"], status, body)
@@ -62,11 +49,6 @@ def test_json_says_the_same_as_hcl():
         assert {kind: sorted(map(_plain, rules)) for kind, rules in found.named.items()} == {
             kind: sorted(map(_plain, rules)) for kind, rules in expected.named.items()
         }
-
-
-def token_of(body):
-    """A token as a recorded answer shows it, without its times."""
-    return decode(ACLToken, {name: found for name, found in body.items() if not name.endswith("Time")})
 
 
 def _plain(rule):

@@ -25,7 +25,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.wire.msgpack import encode
 from tests.unit.http.bench import SilentLog
-from tests.unit.server.test_blocking import run
+from tests.unit.server.blocking_support import run
 
 WEB = ServiceSpecificRequest(datacenter="dc1", service_name="web", use_cache=True)
 DATACENTERS = DatacentersRequest(use_cache=True)

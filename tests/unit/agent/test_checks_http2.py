@@ -24,41 +24,9 @@ from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import IndexedHealthChecks, IndexedNodeServiceList
 from tests.support.checks import outcome
+from tests.unit.agent.checks_http2_support import OK, grpc_server, message
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
-
-
-def message(status):
-    body = b"\x08" + bytes([status]) if status else b""
-    return b"\0" + len(body).to_bytes(4, "big") + body
-
-
-def grpc_server(answers, scheme="http"):
-    """Answers the health question by service name: (body, trailers), or None to say nothing."""
-
-    async def serve(reader, writer):
-        wire = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
-        wire.initiate_connection()
-        asked = b""
-        while True:
-            writer.write(wire.data_to_send())
-            data = await reader.read(10_000)
-            if not data:
-                writer.close()
-                return
-            for event in wire.receive_data(data):
-                if isinstance(event, h2.events.RequestReceived):
-                    assert dict(event.headers)[":path"] == "/grpc.health.v1.Health/Check"
-                    assert dict(event.headers)[":scheme"] == scheme
-                elif isinstance(event, h2.events.DataReceived):
-                    asked += event.data
-                elif isinstance(event, h2.events.StreamEnded) and (found := answers[asked[7:].decode()]) is not None:
-                    body, trailers = found
-                    wire.send_headers(event.stream_id, [(":status", "200"), ("content-type", "application/grpc")])
-                    wire.send_data(event.stream_id, body)
-                    wire.send_headers(event.stream_id, trailers, end_stream=True)
-
-    return serve
 
 
 def probe(target, serve=None, timeout_s=0.0, names=None, host=THERE, **more):
@@ -78,7 +46,6 @@ def probe(target, serve=None, timeout_s=0.0, names=None, host=THERE, **more):
         return world.run(main())
 
 
-OK = [("grpc-status", "0")]
 ANSWERS = {
     "": (message(1), OK),
     "web": (message(2), OK),

@@ -14,7 +14,7 @@ from tests.support.certificates import Authority
 from tests.support.checks import outcome
 from tests.support.loops import run_async, until_clean
 from tests.support.memory_files import MemoryFiles
-from tests.unit.agent.test_checks_http2 import OK, grpc_server, message
+from tests.unit.agent.checks_http2_support import OK, grpc_server, message
 
 CA, PUBLIC = Authority("ours"), Authority("public")
 HOST = own("127.0.25.1")

@@ -16,7 +16,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.support.checks import WebServer, outcome
 from tests.support.docker_engine import container
 from tests.support.loops import run_sim
-from tests.unit.app.test_unsupported import options
+from tests.unit.app.unsupported_support import options
 
 URL = "http://10.0.0.2/"
 DOCUMENT = b'{"status": "UP", "db": {"ok": true, "lag": 0}, "a.b": {"c": null}, "disks": [{"free": 1.0}]}'

@@ -12,68 +12,20 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.errors import NetError, RPCError, TokenNotFound, UnknownMember
+from pyconsul_agent.errors import TokenNotFound
 from pyconsul_agent.interfaces.ipc import server as module
 from pyconsul_agent.interfaces.ipc.gate import CommandGate
-from pyconsul_agent.interfaces.ipc.handlers import EMPTY_KEYRING, NO_KEYRING, Handlers, IPCActions
+from pyconsul_agent.interfaces.ipc.handlers import EMPTY_KEYRING, NO_KEYRING, Handlers
 from pyconsul_agent.interfaces.ipc.server import IPCServer
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
-from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.telemetry.logging import MONITOR_LINES_MAX, LogStream, parse_level
+from pyconsul_agent.telemetry.logging import MONITOR_LINES_MAX
 from pyconsul_agent.wire import ipc
 from pyconsul_agent.wire.go.gotypes import base64_problem
 from pyconsul_agent.wire.msgpack import build
+from tests.unit.agent.ipc_support import Agent
 
 HERE, THERE = ("10.0.0.1", 8400), "10.0.0.2"
-
-
-class Agent:
-    """A delegate with two LAN members, and actions that remember."""
-
-    is_server = True
-    encrypted = "false"
-
-    def __init__(self):
-        self.done = []
-        self.console = []
-        self.logs = LogStream(write=self.console.append, wall_ns=lambda: 0, level=parse_level("INFO"))
-        self.actions = IPCActions(
-            self.leave, lambda: self.done.append("reload"), lambda: {"a": {"b": "c"}}, self.monitor, self.logs.unmonitor
-        )
-
-    def monitor(self, level, wake):
-        return self.logs.monitor(format="classic", level=parse_level(level), wake=wake, with_backlog=True)
-
-    async def leave(self):
-        await asyncio.sleep(11)
-        self.done.append("leave")
-
-    def lan_members(self):
-        return [
-            Member(name="a", address="10.0.0.1", port=8301, tags={"role": "node"}, status=MemberStatus.ALIVE),
-            Member(name="b", address="fd00::2", port=8301, status=MemberStatus.FAILED),
-        ]
-
-    def wan_members(self):
-        return [Member(name="a.dc1", address="10.0.0.1", port=8302, status=MemberStatus.ALIVE)]
-
-    async def join_lan(self, addresses):
-        if "10.9.9.9" in addresses:
-            raise NetError("dial tcp 10.9.9.9:8301: connect: connection refused")
-        return len(addresses)
-
-    async def force_leave(self, node, *, prune=False):
-        if node != "b":
-            raise UnknownMember(f"agent: No node found with name '{node}'") if node == "nope" else RPCError("no")
-        self.done.append(f"force-leave {node}")
-
-    def stats(self):
-        return {"serf_lan": {"encrypted": self.encrypted}}
-
-    async def call(self, method, request):
-        self.done.append((method.name, request))
-        raise RPCError("Permission denied")
 
 
 class Client:

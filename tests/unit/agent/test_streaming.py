@@ -24,7 +24,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, QuerySource, ServiceSpecificRequest
 from pyconsul_agent.structs.subscribe import EventBatch, ServiceHealthUpdate, SubscribeEvent, Topic
 from tests.support.memory_net import Clock, MemoryNet, run
-from tests.unit.server.test_subscribe import SERVER, World, deregister, register
+from tests.unit.server.subscribe_support import SERVER, World, deregister, register
 
 WEB = ServiceSpecificRequest(datacenter="dc1", service_name="web", use_cache=True)
 

@@ -24,7 +24,7 @@ from tests.support.addresses import own
 from tests.support.mesh import PATIENCE_S, ScriptedAgent, connected, echoes, eventually, log_into, serving
 from tests.support.processes import OURS, ROOT
 from tests.support.waiting import wait_for
-from tests.unit.cli.test_golden import CLOSED, replay
+from tests.unit.cli.golden_support import CLOSED, replay
 
 pytestmark = pytest.mark.consul(connect={"enabled": True})
 

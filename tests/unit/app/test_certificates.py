@@ -12,8 +12,8 @@ from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from tests.support.certificates import DAY, SERVER, Authority
 from tests.support.memory_files import MemoryFiles
 from tests.support.memory_net import Recorder, run
-from tests.unit.app.test_reload import configured, http
-from tests.unit.app.test_reload import run as run_agent
+from tests.unit.app.reload_support import configured, http
+from tests.unit.app.reload_support import run as run_agent
 
 CA = Authority()
 SPAN = (-DAY, 100 * DAY)

@@ -7,70 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.agent.local import LocalState, NodeInfo
-from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.process import HANGUP, TERMINATED, _until_told
-from pyconsul_agent.cli.commands.agent import options_of, sources_of
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.sim.env import make_env
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
-from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.catalog import NodeService
-from pyconsul_agent.telemetry.logging import LogStream, parse_level
+from pyconsul_agent.telemetry.logging import parse_level
 from pyconsul_agent.wire import ipc
-
-IP = "10.0.0.1"
-BASE = {
-    "data_dir": "/data",
-    "bind_addr": IP,
-    "client_addr": IP,
-    "node_name": "n1",
-    "ports": {"rpc": 8400},
-    "services": [{"name": "web", "port": 80, "check": {"id": "alive", "ttl": "10m"}}, {"name": "old"}],
-    "checks": [{"id": "disk", "name": "disk", "ttl": "10m", "status": "passing"}],
-}
-
-
-def configured(**changes):
-    return {**BASE, **changes}
-
-
-def run(scenario, base=BASE):
-    """Run `scenario(it)` with a client agent `it.agent`, `it.write(config)`, `it.console`."""
-    with World(seed=5) as world:
-        env = make_env(world, world.host(IP))
-        console = []
-
-        def write(config):
-            text = config if isinstance(config, str) else json.dumps(config)
-            env.files.write_atomic("/etc/c.json", text.encode())
-
-        def read():
-            return options_of(sources_of({"paths": ["/etc/c.json"]}, {}), env)
-
-        async def main():
-            env.files.make_dirs("/etc")
-            write(base)
-            logs = LogStream(write=console.append, wall_ns=env.clock.wall_ns, level=parse_level("INFO"), role="client")
-            worker = env.blocking.worker("raft")
-            agent = Agent(read(), env, logs, lambda _: SimRaftStorage(RaftDisk(), blocking=worker), reread=read)
-            try:
-                await agent.start()
-                await scenario(SimpleNamespace(agent=agent, write=write, console=console, logs=logs, env=env))
-            finally:
-                await agent.stop()
-
-        world.run(main())
-
-
-async def http(env, method, path):
-    reader, writer = await open_stream(env.net, IP, 8500)
-    writer.write(f"{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
-    answer = await reader.read(-1)
-    writer.close()
-    head, _, body = answer.partition(b"\r\n\r\n")
-    return int(head.split()[1]), head.decode(), body
+from tests.unit.app.reload_support import BASE, IP, configured, http, run
 
 
 def test_services_and_checks_are_exchanged_and_what_stays_keeps_its_status():

@@ -8,7 +8,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService, ServiceConnect, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.sidecars import SUFFIX
-from tests.unit.app.test_reload import configured, run
+from tests.unit.app.reload_support import configured, run
 
 ASKING = ServiceConnect(sidecar_service=ServiceDefinition())
 

@@ -9,24 +9,14 @@ import pytest
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.files import log_sinks, pid_file
 from pyconsul_agent.app.unsupported import without_effect
-from pyconsul_agent.config.configure import configure
-from pyconsul_agent.config.sources import Sources
-from pyconsul_agent.env.base import InterfaceAddress, open_stream
+from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.syslog import SyslogSink
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from tests.support.raft_cluster import Recorder
-
-IP = "10.0.0.1"
-INTERFACES = [InterfaceAddress("eth0", IP, is_loopback=False, is_default_route=True)]
-
-
-def options(*, dev=False, **flags):
-    flags = {"data_dir": "/d", "bind_addr": IP, "client_addr": IP, **flags}
-    return configure(Sources(flags=flags, dev_mode=dev), files=None, interfaces=INTERFACES, hostname="host1")
-
+from tests.unit.app.unsupported_support import IP, options
 
 # --- options -------------------------------------------------------------------------------------------------------
 

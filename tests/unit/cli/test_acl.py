@@ -13,8 +13,8 @@ from tests.support.addresses import own
 from tests.support.issuer import Issuer
 from tests.support.processes import HTTP_PORT, OURS, AgentProcess, words_of
 from tests.support.waiting import wait_for
-from tests.unit.cli.test_commands import ask
-from tests.unit.cli.test_golden import GOLDEN
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.golden_support import GOLDEN
 
 ADDRESS = own("127.0.218.1")
 

@@ -22,7 +22,8 @@ from pyconsul_agent.errors import naming, reason_of
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceAddress, ServiceConnect, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckType
-from tests.unit.cli.test_golden import CLOSED, assert_same, case, replay, runs, server
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs, server
 
 NEED_NO_AGENT = {
     "exec-none", "lock-n0", "maint-service-only", "rtt-none", "services-register-none", "services-register-missing",
@@ -42,22 +43,6 @@ NEED_NO_AGENT = {
 )
 def test_mistake_of_the_user(run):
     assert_same(run, replay(run, CLOSED, make_env=real_env), CLOSED)
-
-
-def ask(arguments, answer=lambda *_: (200, None), stdin=b"", **environ):
-    """(exit code, output, errors, requests) of a run against a server with these answers."""
-    out, err, seen = io.StringIO(), io.StringIO(), []
-
-    def noted(method, target, body, headers):
-        seen.append((method, target, body))
-        return answer(method, target, body, headers)
-
-    with server(noted) as address:
-        code = main(
-            arguments, out=out, err=err, stdin=io.BytesIO(stdin), environ={"CONSUL_HTTP_ADDR": address, **environ},
-            make_env=real_env,
-        )  # fmt: skip
-    return code, out.getvalue(), err.getvalue(), seen
 
 
 def test_nodes_are_printed_in_the_order_of_the_answer():

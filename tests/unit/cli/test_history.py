@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent import Agent as AsyncAgent
 from pyconsul_agent import ChangesGone, LockConflict, NotFound, RequestTimeout, Txn
 from pyconsul_agent.sync import Agent
-from tests.unit.cli.test_later import consul
+from tests.unit.cli.later_support import consul
 
 
 @pytest.fixture(scope="module")

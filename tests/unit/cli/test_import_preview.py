@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.sync import Agent
-from tests.unit.cli.test_golden import replay
+from tests.unit.cli.golden_support import replay
 
 ROOT = "00000000-0000-4000-8000-000000000001"
 RULES = 'key_prefix "" { policy = "read" } key_prefix "app/" { policy = "write" } agent_prefix "" { policy = "read" }'

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.cli.commands.intentions import FILE_BYTES_MAX
 from pyconsul_agent.cli.main import main
-from tests.unit.cli.test_golden import CLOSED, assert_same, case, replay, runs, server
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs, server
 
 PATH = "/v1/connect/intentions"
 ID = "f34f7d4f-367d-e729-0f97-2ea6db02867d"

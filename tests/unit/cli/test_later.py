@@ -9,12 +9,9 @@ import pytest
 
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
-from tests.unit.cli.test_golden import CLOSED, replay, server
-from tests.unit.cli.test_snapshot import SNAP_B
-
-
-def consul(address, *words, **env):
-    return replay({"argv": ["consul", *map(str, words)], "env": env}, address)
+from tests.unit.cli.golden_support import CLOSED, server
+from tests.unit.cli.later_support import consul
+from tests.unit.cli.snapshot_support import SNAP_B
 
 
 @pytest.fixture(scope="module")

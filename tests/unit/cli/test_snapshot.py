@@ -3,10 +3,6 @@
 import json
 import os
 import stat
-import threading
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 
 import pytest
 
@@ -15,57 +11,10 @@ from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot import write_archive
 from pyconsul_agent.wire.snapshot_records import NAMES, census
-from tests.unit.cli.test_golden import CLOSED, assert_same, case, replay, runs
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs
+from tests.unit.cli.snapshot_support import SNAP_B, VECTORS, server
 
-VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "raft"
-SNAP_B = VECTORS / "snapB.snap"
 KINDS = {name: kind for kind, name in NAMES.items()}
-
-
-@contextmanager
-def server(answer):
-    """An agent's HTTP side; `answer(method, path, body, headers)` gives (status, headers, body, cut)."""
-
-    class Handler(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-
-        def do_GET(self):
-            self.reply(b"")
-
-        def do_PUT(self):
-            body = b""
-            while size := int(self.rfile.readline(), 16):
-                body += self.rfile.read(size)
-                self.rfile.readline()
-            self.rfile.readline()
-            self.reply(body)
-
-        def reply(self, body):
-            status, headers, data, cut = answer(self.command, self.path, body, self.headers)
-            self.send_response(status)
-            for name, value in headers.items():
-                self.send_header(name, value)
-            self.send_header("Transfer-Encoding", "chunked")
-            self.end_headers()
-            for at in range(0, len(data), 1000):
-                piece = data[at : at + 1000]
-                self.wfile.write(b"%x\r\n%s\r\n" % (len(piece), piece))
-            if not cut:
-                self.wfile.write(b"0\r\n\r\n")
-            self.close_connection = True
-
-        def log_message(self, *arguments):
-            pass
-
-    httpd = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=httpd.serve_forever, kwargs={"poll_interval": 0.01})
-    thread.start()
-    try:
-        yield f"127.0.0.1:{httpd.server_address[1]}"
-    finally:
-        httpd.shutdown()
-        thread.join()
-        httpd.server_close()
 
 
 @pytest.fixture

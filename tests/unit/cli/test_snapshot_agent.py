@@ -10,7 +10,7 @@ from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
-from tests.unit.cli.test_snapshot import SNAP_B, server
+from tests.unit.cli.snapshot_support import SNAP_B, server
 
 ARCHIVE = SNAP_B.read_bytes()
 

@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.cli.terminal import STEP_BYTES, Counted, Progress
-from tests.unit.cli.test_golden import CLOSED, server
+from tests.unit.cli.golden_support import CLOSED, server
 
 
 class Terminal(io.StringIO):

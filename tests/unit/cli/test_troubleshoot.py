@@ -13,8 +13,8 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.troubleshoot import Seen, dial_member, dns_fault, faults_of
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
-from tests.unit.cli.test_commands import ask
-from tests.unit.cli.test_golden import CLOSED
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.golden_support import CLOSED
 
 WELL = {
     "name": "a", "node_id": "1", "is_server": False, "members": {"a": 1, "s": 1}, "leader": "10.0.0.1:8300",

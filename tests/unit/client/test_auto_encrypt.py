@@ -22,8 +22,8 @@ from pyconsul_agent.structs.connect_ca import CARoot, CASignRequest, IndexedCARo
 from pyconsul_agent.wire import msgpack
 from tests.support.certificates import Authority, p256_key
 from tests.support.memory_net import run
-from tests.unit.config.test_tls import INTERFACES
-from tests.unit.runtime.test_rpc_tls import CA, FILES, VERIFIED, leader_of
+from tests.unit.config.tls_support import INTERFACES
+from tests.unit.runtime.rpc_tls_support import CA, FILES, VERIFIED, leader_of
 
 CONNECT = Authority("Connect CA", make_key=p256_key)
 LIFE_S = 72 * 3600

@@ -9,7 +9,7 @@ from pyconsul_agent.config import build
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.errors import ConfigError
-from tests.unit.config.test_option_table import NEEDS, ROOT, TABLE, configured, is_listed, nested, value_of
+from tests.unit.config.option_table_support import NEEDS, ROOT, TABLE, configured, is_listed, nested, value_of
 
 LINES = (ROOT / "conformance/golden/config/keys-2.1.txt").read_text().splitlines()
 OUTCOMES = dict(line.split() for line in LINES if not line.startswith("#"))

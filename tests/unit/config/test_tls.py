@@ -7,10 +7,9 @@ from pyconsul_agent.app.settings import tls_settings
 from pyconsul_agent.config.banner import banner
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
-from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
+from tests.unit.config.tls_support import INTERFACES
 
-INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
 FILES = {"ca_file": "ca.pem", "cert_file": "server.pem", "key_file": "server-key.pem"}
 
 

@@ -18,8 +18,8 @@ from pyconsul_agent.structs.requests import PreparedQueryExecuteResponse
 from pyconsul_agent.wire import dns
 from tests.support.loops import run_sim
 from tests.support.memory_net import Clock, Recorder
-from tests.unit.dns.test_prepared import Asker, Local, StoppedClock, web
-from tests.unit.dns.test_server import Setup
+from tests.unit.dns.prepared_support import Asker, Local, StoppedClock, web
+from tests.unit.dns.server_support import Setup
 
 CACHING = DNSConfig(node_name="golden", use_cache=True)
 

@@ -16,7 +16,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes
 from pyconsul_agent.wire.dns import parse_message, parse_query
 from tests.support.loops import run_sim
-from tests.unit.dns.test_prepared import StoppedClock
+from tests.unit.dns.prepared_support import StoppedClock
 
 CONFIG = DNSConfig(enable_truncate=True)
 

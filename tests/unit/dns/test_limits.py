@@ -16,8 +16,8 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import may_recurse
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import run
-from tests.unit.dns.test_prepared import Asker, web
-from tests.unit.dns.test_server import CLIENT, RECURSING, recursive
+from tests.unit.dns.prepared_support import Asker, web
+from tests.unit.dns.server_support import CLIENT, RECURSING, recursive
 
 
 @pytest.mark.parametrize("udp_size", [None, 0, 512, 1232, 4096, 65535])

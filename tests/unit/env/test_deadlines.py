@@ -4,7 +4,7 @@ import asyncio
 from itertools import pairwise
 
 from pyconsul_agent.env.deadlines import FAR_GRAINS, FAR_S, GRAIN_S, Deadlines
-from tests.unit.server.test_blocking import run
+from tests.unit.server.blocking_support import run
 
 
 class Item:

@@ -2,14 +2,12 @@
 
 import asyncio
 import contextlib
-import datetime
 import ipaddress
 import ssl
 from pathlib import Path
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.agent.watch_post import HTTPPoster
@@ -23,8 +21,7 @@ from pyconsul_agent.watch.handler import HTTP
 from tests.support.certificates import Authority, p256_key
 from tests.support.checks import client_of, outcome
 from tests.support.loops import run_async
-
-LOCAL = "127.0.0.1"
+from tests.unit.env.tls_support import LOCAL, certificate, connect, private
 
 
 class Authorities:
@@ -43,28 +40,6 @@ class Authorities:
                 file.write(pem)
 
 
-def certificate(name, key, issuer, issuer_key, extension):
-    now = datetime.datetime.now(datetime.UTC)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)]))
-        .issuer_name(x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, issuer)]))
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=1))
-        .not_valid_after(now + datetime.timedelta(days=1))
-        .add_extension(extension, critical=True)
-        .sign(issuer_key, hashes.SHA256())
-        .public_bytes(serialization.Encoding.PEM)
-    )
-
-
-def private(key):
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-
-
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
     return Authorities(tmp_path_factory.mktemp("tls"))
@@ -75,19 +50,6 @@ def shake_hands(client, files, name=LOCAL):
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(files.server)
     connect(client, server, name)
-
-
-def connect(client, server, name=LOCAL):
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ours = client.wrap_bio(back, there, server_hostname=name)
-    theirs = server.wrap_bio(there, back, server_side=True)
-    for _ in range(4):
-        for side in (ours, theirs):
-            try:
-                side.do_handshake()
-            except ssl.SSLWantReadError:
-                continue
-    assert ours.version() is not None
 
 
 @pytest.mark.parametrize("anchor", ["root", "middle"])

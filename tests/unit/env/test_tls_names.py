@@ -14,7 +14,7 @@ from pyconsul_agent.env.pem import certificates, load_pair
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.tls import Issued, Material, TLSSettings, client_context, load_contexts, outside_context
 from tests.support.certificates import SERVER, Authority, p256_key
-from tests.unit.env.test_tls import certificate, connect, private
+from tests.unit.env.tls_support import certificate, connect, private
 
 CA, MESH = Authority(), Authority("Connect")
 TRUSTED = certificates(CA.pem)

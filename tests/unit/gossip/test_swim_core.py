@@ -1,6 +1,5 @@
 """One member, hand-fed: probing step by step, answers, streams, limits, keys."""
 
-import random
 from dataclasses import replace
 
 import pytest
@@ -10,7 +9,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.swim import streams
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import HANDOFF_QUEUE_MAX, LAN, PENDING_ACKS_MAX
-from pyconsul_agent.swim.core import COMPLAINTS_MAX, Swim
+from pyconsul_agent.swim.core import COMPLAINTS_MAX
 from pyconsul_agent.swim.effects import (
     Deliver,
     JoinFinished,
@@ -44,65 +43,7 @@ from pyconsul_agent.wire.gossip import (
 )
 from pyconsul_agent.wire.gossip_packet import open_packet_body, pack_compounds
 from pyconsul_agent.wire.gossip_stream import decode_stream
-from tests.unit.gossip.swim_world import Upper
-
-ME = ("10.0.0.1", 8301)
-STRANGER = ("10.9.9.9", 999)
-
-
-PLAIN = replace(LAN, extra_pings_max=0, introduction_steps=0)
-"""What memberlist does; the extra pings and introductions have tests of their own."""
-
-
-class Rig:
-    """A member with its effects sorted."""
-
-    def __init__(self, others=0, config=PLAIN, vsn=LAN.versions):
-        self.now = 50.0
-        self.upper = Upper()
-        self.swim = Swim(config, name="me", advertise=ME, delegate=self.upper, rng=random.Random(5))
-        self.swim.start(self.now)
-        for number in range(others):
-            self.tell(Alive(1, f"n{number}", bytes((10, 0, 1, number)), 8301, None, vsn))
-        self.drop_broadcasts()
-
-    def drop_broadcasts(self):
-        self.swim._queue.prune(0)
-        self.swim.take()
-
-    def tell(self, *messages, source=STRANGER):
-        self.swim.receive([(encode_message(message), source) for message in messages], self.now)
-
-    def sent(self):
-        """[(to, message)] of the packets, other effects dropped."""
-        return [
-            (effect.to, decode_message(body))
-            for effect in self.swim.take()
-            if isinstance(effect, SendPacket)
-            for body in open_packet_body(effect.data).messages
-        ]
-
-    def until(self, kind):
-        """Tick on until something of `kind` is sent; what was sent then."""
-        for _ in range(1000):
-            self.now = self.swim.next_deadline()
-            self.swim.tick(self.now)
-            effects = self.swim.take()
-            packets = [
-                (effect.to, decode_message(body))
-                for effect in effects
-                if isinstance(effect, SendPacket)
-                for body in open_packet_body(effect.data).messages
-            ]
-            found = [effect for effect in effects if isinstance(effect, kind)]
-            found += [(to, message) for to, message in packets if isinstance(message, kind)]
-            if found:
-                return found, effects
-        raise AssertionError(f"no {kind.__name__}")
-
-    def lines(self):
-        return [effect.message for effect in self.swim.take() if isinstance(effect, LogLine)]
-
+from tests.unit.gossip.swim_core_support import ME, STRANGER, Rig
 
 # --- the probe ------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from pyconsul_agent.swim.timing import OVERLOOKED_CHANCE_MAX, extra_pings, overl
 from pyconsul_agent.wire.gossip import Ack, IndirectPing, NodeState, Ping, Suspect
 from tests.support.gossip.day import DETECTION_S_MAX, PoolDay
 from tests.support.gossip.pool import PoolWorld, lan_without_compression
-from tests.unit.gossip.test_swim_core import Rig
+from tests.unit.gossip.swim_core_support import Rig
 
 
 def rig_after_first_probe(others=8, **changes):

@@ -9,7 +9,7 @@ from pyconsul_agent.swim.effects import SendPacket
 from pyconsul_agent.wire.gossip import Alive, Dead, Suspect, decode_message, encode_message
 from pyconsul_agent.wire.gossip_packet import open_packet_body
 from tests.support.gossip.pool import PoolWorld, lan_without_compression
-from tests.unit.gossip.test_swim_core import PLAIN, Rig
+from tests.unit.gossip.swim_core_support import PLAIN, Rig
 
 
 def introducing(others):

@@ -327,6 +327,19 @@ def test_modules_do_not_import_one_another_in_circles():
     assert circles(graph) == {}
 
 
+def test_no_file_imports_a_test_file():
+    files = dict(sources())
+    tests = {name for name in files if name.rpartition(".")[2].startswith("test_")}
+    imported = {name: set(loaded_by(tree_of(path), tests, later=True)) for name, path in files.items()}
+    assert {name: found for name, found in imported.items() if found} == {}
+
+
+def test_every_subject_of_the_bench_can_be_imported():
+    """Nothing else runs them in CI."""
+    names = [f"scripts.benches.{path.stem}" for path in (ROOT / "scripts" / "benches").glob("*.py")]
+    subprocess.run([sys.executable, "-c", f"import {', '.join(names)}"], cwd=ROOT, check=True)
+
+
 def test_tests_programs_and_scripts_do_not_import_one_another_in_circles():
     files = dict(sources())
     known = set(files)

@@ -12,7 +12,7 @@ from pyconsul_agent.raft.types import Request
 from pyconsul_agent.structs.raft import RequestVoteRequest
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import simulate
-from tests.unit.runtime.test_raft_peers import LEADER, Dying, Events, peers_of
+from tests.unit.runtime.raft_peers_support import LEADER, Dying, Events, peers_of
 
 
 def outages(config, *, rounds, count=3, seed=1):

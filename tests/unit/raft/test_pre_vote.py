@@ -23,8 +23,8 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire.raft import ReplyDecoder, RequestDecoder, encode_reply, encode_request
 from tests.support.loops import run_sim
 from tests.support.raft_script import Script
-from tests.unit.raft.test_core import CONFIG, One, append, vote
-from tests.unit.runtime.test_raft_peers import LEADER, Events, Writer, peers_of
+from tests.unit.raft.core_support import CONFIG, One, append, vote
+from tests.unit.runtime.raft_peers_support import LEADER, Events, Writer, peers_of
 
 ASKING = replace(CONFIG, pre_vote=True)
 GRANT = RequestPreVoteResponse(term=2, granted=True)

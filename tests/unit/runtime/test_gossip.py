@@ -23,27 +23,7 @@ from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, MemberSt
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.serf import Query, encode
 from tests.support.memory_net import run as run_virtual
-
-
-class Recorder:
-    """A log that remembers."""
-
-    def __init__(self):
-        self.lines = []
-
-    def event(self, name, /, **fields):
-        self.lines.append((name, fields))
-
-    def _say(self, message, **pairs):
-        self.lines.append((message, pairs))
-
-    trace = debug = info = warn = error = _say
-
-    def named(self, name):
-        return self
-
-    def said(self, text):
-        return [pairs for message, pairs in self.lines if message == text]
+from tests.unit.runtime.gossip_support import Recorder
 
 
 class Cluster:

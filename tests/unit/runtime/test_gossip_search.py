@@ -11,7 +11,7 @@ from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.wire import local_question
-from tests.unit.runtime.test_gossip import Recorder
+from tests.unit.runtime.gossip_support import Recorder
 
 NONCE = bytes(local_question.NONCE_BYTES)
 

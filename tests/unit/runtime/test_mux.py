@@ -3,7 +3,7 @@
 import asyncio
 
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
-from tests.unit.server.test_blocking import run
+from tests.unit.server.blocking_support import run
 
 
 class Clock:

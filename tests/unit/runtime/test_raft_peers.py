@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.raft.types import Request
 from pyconsul_agent.runtime.raft.incoming import request_kind
-from pyconsul_agent.runtime.raft.peers import PROBE_WATCH_S, Peers
+from pyconsul_agent.runtime.raft.peers import PROBE_WATCH_S
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -15,45 +15,12 @@ from pyconsul_agent.structs.raft import (
     RequestPreVoteRequest,
     RequestVoteRequest,
     RequestVoteResponse,
-    Server,
     TimeoutNowRequest,
 )
 from pyconsul_agent.wire.raft import encode_reply
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import Recorder
-
-LEADER = Server(id="n1", address="10.0.0.1:8300")
-
-
-class Events:
-    def __init__(self):
-        self.refusals = []
-        self.replies = []
-
-    def replied(self, sequence, reply):
-        self.replies.append((sequence, reply))
-
-    def reachable(self, server_id):
-        pass
-
-    def refused(self, server_id):
-        self.refusals.append(server_id)
-
-
-class Dying:
-    """A host whose kernel accepts `accepted` more dials in the name of a process that is going."""
-
-    def __init__(self, accepted):
-        self.accepted = accepted
-        self.dials = 0
-
-    async def open(self, protocol, host, port, *, timeout_s):
-        self.dials += 1
-        if self.dials > self.accepted:
-            raise DialRefused("refused")
-        reader = asyncio.StreamReader()
-        reader.feed_eof()
-        return reader, Writer()
+from tests.unit.runtime.raft_peers_support import LEADER, Dying, Events, Writer, peers_of
 
 
 class Alive(Dying):
@@ -65,38 +32,6 @@ class Alive(Dying):
 class Silent(Dying):
     async def open(self, protocol, host, port, *, timeout_s):
         await asyncio.Event().wait()
-
-
-class Writer:
-    def close(self):
-        pass
-
-    async def wait_closed(self):
-        pass
-
-    def is_closing(self):
-        return True
-
-    @property
-    def transport(self):
-        return self
-
-    def abort(self):
-        pass
-
-
-def peers_of(host, events, **more):
-    async def open_snapshot(identity):
-        raise AssertionError(identity)
-
-    return Peers(
-        dialer=host,
-        resolve=lambda server: ("10.0.0.1", 8300),
-        open_snapshot=open_snapshot,
-        events=events,
-        log=Recorder(),
-        **more,
-    )
 
 
 def test_a_dial_that_a_dying_host_accepts_does_not_hide_its_death():

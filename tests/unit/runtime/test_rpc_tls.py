@@ -9,24 +9,19 @@ import ssl
 
 import pytest
 
-from conformance.vectors.check_rpc_connections import World
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
+from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import secure
-from pyconsul_agent.errors import DialError, RPCError
+from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.requests import RPCLimits
-from pyconsul_agent.server.anonymous import AnonymousService
-from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty
-from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
-from tests.support.certificates import DAY, SERVER, Authority
-from tests.support.memory_files import MemoryFiles
+from tests.support.certificates import DAY, SERVER
 from tests.support.memory_net import run
+from tests.unit.runtime.rpc_tls_support import AT, CA, FILES, OK, OTHER, VERIFIED, leader_of, tls, world
 
-AT = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
-CA, OTHER = Authority("ours"), Authority("another")
 PAIRS = {
     "server": CA.sign(SERVER, "localhost"),
     "client": CA.sign("client.dc1.consul", "localhost"),
@@ -38,41 +33,16 @@ PAIRS = {
     "for clients only": CA.sign(SERVER, usages=("client",)),
     "stranger": OTHER.sign(SERVER),
 }
-FILES = MemoryFiles({"ca": CA.pem, "other-ca": OTHER.pem})
 for name, (certificate, key) in PAIRS.items():
     FILES.write_atomic(name, certificate.encode())
     FILES.write_atomic(f"{name}-key", key.encode())
 
 
-def tls(certificate="", *, ca="ca", **settings):
-    """An agent's TLS with one of the certificates."""
-    pair = {"cert_file": certificate, "key_file": f"{certificate}-key"} if certificate else {}
-    return AgentTLS(load_contexts(FILES, TLSSettings(ca_file=ca, **pair, **settings), TLSSettings()))
-
-
 NOTHING = AgentTLS()
-VERIFIED = tls("server", verify_incoming=True, verify_outgoing=True, verify_server_hostname=True)
-
-
-def world(mine, **handlers):
-    anonymous = AnonymousService(connect_enabled=False)
-    return World(tls=mine, datacenter="dc1", anonymous=anonymous, **handlers)
-
-
-async def leader_of(world, theirs, server=AT):
-    """What a client with this TLS is answered."""
-    pool = RPCPool(ServerDialer(world.net, tls=theirs, datacenter="dc1"), world.clock, world.log)
-    try:
-        return await pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter="dc1"))
-    except RPCError as error:
-        return str(error)
-    finally:
-        await pool.close()
 
 
 # --- mixed settings -------------------------------------------------------------------------------------------------
 
-OK = "127.0.0.1:8300"
 NO_CERTIFICATE = "rpc error getting client: failed to get conn: remote error: tls: unrecognized name"
 CUT = "rpc error "
 OTHER_CA = "rpc error getting client: failed to get conn: x509: certificate signed by unknown authority"

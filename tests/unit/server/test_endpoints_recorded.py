@@ -44,7 +44,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.operator import RaftStats
-from pyconsul_agent.structs.raft import Configuration, LogEntry, Server
+from pyconsul_agent.structs.raft import Configuration, Server
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
     DeregisterRequest,
@@ -53,6 +53,7 @@ from pyconsul_agent.structs.requests import (
     SessionRequest,
 )
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
+from tests.unit.server.endpoints_recorded_support import DirectProposer, Leading
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "rpc"
 SERVICES = (
@@ -61,33 +62,6 @@ SERVICES = (
 )  # fmt: skip
 METHODS = methods.METHODS
 FIRST_CLUSTER_ENDS = "p205"
-
-
-class DirectProposer:
-    """Applies commands at once, as a leader of one would."""
-
-    is_leader = True
-
-    def __init__(self, machine):
-        self.machine = machine
-        self.index = 3
-
-    async def apply(self, kind, body):
-        self.index += 1
-        return self.machine.apply(LogEntry(index=self.index, term=2, type=0, data=bytes([kind]) + body))
-
-    async def barrier(self):
-        return None
-
-
-class Leading:
-    is_leader = True
-    leader_address = "127.0.0.1:8300"
-    last_contact_s = 0.0
-    lease_valid = True
-
-    async def verify(self):
-        return None
 
 
 class OneServer:

@@ -35,7 +35,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
     RegisterRequest,
 )
-from tests.unit.server.test_endpoints_recorded import DirectProposer, Leading
+from tests.unit.server.endpoints_recorded_support import DirectProposer, Leading
 
 ID = "11111111-2222-3333-4444-555555555555"
 

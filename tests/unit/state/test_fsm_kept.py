@@ -8,25 +8,13 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.apply import Defect
 from pyconsul_agent.state import losses
-from pyconsul_agent.wire.protobuf import bytes_field, number_field
-from tests.unit.state.test_fsm_snapshot import written
-from tests.unit.state.test_later import FEATURES, NATIVE, Follower
+from pyconsul_agent.wire.protobuf import bytes_field
+from tests.unit.state.fsm_kept_support import EAST, S1, S2, S3, S4, A, B, proto
+from tests.unit.state.fsm_snapshot_support import written
+from tests.unit.state.later_support import FEATURES, NATIVE, Follower
 
-A, B, S1, S2, S3, S4 = (f"00000000-0000-0000-0000-00000000000{digit}" for digit in "ab1234")
-EAST = {1: A, 2: "East"}
 DELETED = {4: {1: 1_700_000_000}, 6: 5}
 IDENTITY = {1: "uid", 2: "web", 3: {1: "catalog", 2: "v1", 3: "Service"}, 4: {1: "default", 2: "default", 3: "local"}}
-
-
-def proto(fields):
-    def field(number, value):
-        if isinstance(value, list):
-            return b"".join(field(number, each) for each in value)
-        if isinstance(value, int):
-            return number_field(number, value)
-        return bytes_field(number, proto(value) if isinstance(value, dict) else value.encode())
-
-    return b"".join(field(*pair) for pair in sorted(fields.items()))
 
 
 def after(*commands, state=None):

@@ -1,8 +1,6 @@
 """Snapshots of real servers load, come out as they went in, and bring the state that the log brings."""
 
 import contextlib
-import tarfile
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -10,30 +8,10 @@ from hypothesis import strategies as st
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
-from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info
 from pyconsul_agent.wire.snapshot_records import records_of
-
-VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "raft"
-SNAPSHOTS = ("snapA", "snapB", "snap_case_rename")
-
-
-def stream_of(name):
-    with tarfile.open(VECTORS / f"{name}.snap") as archive:
-        return archive.extractfile("state.bin").read()
-
-
-def machine(stream=None):
-    fsm = StateMachine(Store(), lambda: 0.0)
-    if stream is not None:
-        fsm.restore([stream])()
-    return fsm
-
-
-def written(fsm):
-    return b"".join(fsm.snapshot()())
+from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, machine, stream_of, written
 
 
 def unordered(value):

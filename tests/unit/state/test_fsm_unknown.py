@@ -13,8 +13,8 @@ from pyconsul_agent.structs.intention import enforced
 from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
-from tests.unit.state.test_fsm_snapshot import SNAPSHOTS, stream_of, written
-from tests.unit.state.test_later import FEATURES, Follower, entry_request, stream
+from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, stream_of, written
+from tests.unit.state.later_support import FEATURES, Follower, entry_request, stream
 
 UNSET = {
     "PeerName": "",

@@ -1,0 +1,8 @@
+"""What test_later_fields.py shares with other tests."""
+
+
+async def restart(run, name):
+    await run.nodes[name].stop()
+    run.nodes[name].start()
+    await run.alive()
+    await run.cluster.ready()

@@ -1,0 +1,23 @@
+"""What test_commands.py shares with other tests."""
+
+import io
+
+from pyconsul_agent.cli.main import main
+from pyconsul_agent.env.real import real_env
+from tests.unit.cli.golden_support import server
+
+
+def ask(arguments, answer=lambda *_: (200, None), stdin=b"", **environ):
+    """(exit code, output, errors, requests) of a run against a server with these answers."""
+    out, err, seen = io.StringIO(), io.StringIO(), []
+
+    def noted(method, target, body, headers):
+        seen.append((method, target, body))
+        return answer(method, target, body, headers)
+
+    with server(noted) as address:
+        code = main(
+            arguments, out=out, err=err, stdin=io.BytesIO(stdin), environ={"CONSUL_HTTP_ADDR": address, **environ},
+            make_env=real_env,
+        )  # fmt: skip
+    return code, out.getvalue(), err.getvalue(), seen

@@ -1,0 +1,76 @@
+"""What test_golden.py shares with other tests."""
+
+import io
+import json
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from pyconsul_agent.cli.main import main
+
+GOLDEN = Path(__file__).resolve().parents[3] / "conformance" / "golden" / "cli"
+CLOSED = "127.0.0.1:1"  # nobody listens there
+
+
+def runs(*commands):
+    for command in commands:
+        for run in json.loads((GOLDEN / f"{command}.json").read_text()):
+            yield pytest.param(run, id=run["name"])
+
+
+@contextmanager
+def server(answer):
+    """An HTTP server on a free port; `answer(method, target, body, headers)` gives (status, body)."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def handle_any(self):
+            length = int(self.headers.get("Content-Length") or 0)
+            status, body = answer(self.command, self.path, self.rfile.read(length), self.headers)
+            body = body if isinstance(body, bytes) else json.dumps(body).encode()
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_GET = do_PUT = do_POST = do_DELETE = handle_any
+
+        def log_message(self, *arguments):
+            pass
+
+    httpd = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    thread = threading.Thread(target=httpd.serve_forever, kwargs={"poll_interval": 0.01})
+    thread.start()
+    try:
+        yield f"127.0.0.1:{httpd.server_address[1]}"
+    finally:
+        httpd.shutdown()
+        thread.join()
+        httpd.server_close()
+
+
+def replay(run, address, **more):
+    out, err = io.StringIO(), io.StringIO()
+    environ = {**run.get("env", {}), "CONSUL_HTTP_ADDR": address}
+    stdin = io.BytesIO(run.get("stdin", "").encode())
+    code = main(run["argv"][1:], out=out, err=err, stdin=stdin, environ=environ, **more)
+    return code, out.getvalue(), err.getvalue()
+
+
+def assert_same(run, result, address):
+    code, out, err = result
+    assert code == run["exit"]
+    for got, recorded in ((out, run["stdout"]), (err, run["stderr"])):
+        recorded = recorded.replace("127.0.0.1:8500", address)
+        if "{{USAGE}}" in recorded:
+            head = recorded.split("{{USAGE}}")[0]
+            # Unknown flags print `Usage:` alone; our usage line stands on the same line.
+            assert got.startswith((head, head.removesuffix("\n"))), got
+        else:
+            assert got == recorded
+
+
+def case(command, name):
+    return next(r for r in json.loads((GOLDEN / f"{command}.json").read_text()) if r["name"] == name)

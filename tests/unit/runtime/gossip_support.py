@@ -1,0 +1,22 @@
+"""What test_gossip.py shares with other tests."""
+
+
+class Recorder:
+    """A log that remembers."""
+
+    def __init__(self):
+        self.lines = []
+
+    def event(self, name, /, **fields):
+        self.lines.append((name, fields))
+
+    def _say(self, message, **pairs):
+        self.lines.append((message, pairs))
+
+    trace = debug = info = warn = error = _say
+
+    def named(self, name):
+        return self
+
+    def said(self, text):
+        return [pairs for message, pairs in self.lines if message == text]

@@ -1,0 +1,45 @@
+"""What test_rpc_tls.py shares with other tests."""
+
+from conformance.vectors.check_rpc_connections import World
+from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.server.anonymous import AnonymousService
+from pyconsul_agent.structs.methods import STATUS_LEADER
+from pyconsul_agent.structs.requests import DCSpecificRequest
+from tests.support.certificates import Authority
+from tests.support.memory_files import MemoryFiles
+
+AT = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
+CA, OTHER = Authority("ours"), Authority("another")
+
+FILES = MemoryFiles({"ca": CA.pem, "other-ca": OTHER.pem})
+
+
+def tls(certificate="", *, ca="ca", **settings):
+    """An agent's TLS with one of the certificates."""
+    pair = {"cert_file": certificate, "key_file": f"{certificate}-key"} if certificate else {}
+    return AgentTLS(load_contexts(FILES, TLSSettings(ca_file=ca, **pair, **settings), TLSSettings()))
+
+
+VERIFIED = tls("server", verify_incoming=True, verify_outgoing=True, verify_server_hostname=True)
+
+
+def world(mine, **handlers):
+    anonymous = AnonymousService(connect_enabled=False)
+    return World(tls=mine, datacenter="dc1", anonymous=anonymous, **handlers)
+
+
+async def leader_of(world, theirs, server=AT):
+    """What a client with this TLS is answered."""
+    pool = RPCPool(ServerDialer(world.net, tls=theirs, datacenter="dc1"), world.clock, world.log)
+    try:
+        return await pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter="dc1"))
+    except RPCError as error:
+        return str(error)
+    finally:
+        await pool.close()
+
+
+OK = "127.0.0.1:8300"
