@@ -1,7 +1,7 @@
 """A real Prometheus with the files of examples/monitoring.
 
-It must be silent about a healthy cluster, and fire for a killed server and for a lost quorum. Needs `prometheus`;
-one that is built without `consul_sd_configs`, as Debian's is, gets the servers' addresses as the recipe says.
+It must be silent about a healthy cluster, and fire for a killed server and for a lost quorum. One that is built without
+`consul_sd_configs` gets the servers' addresses as the recipe says.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 
 from tests.support.agents import Agent, leader_known
 from tests.support.processes import OURS, ROOT
-from tests.support.programs import program
+from tests.support.programs import debian11
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -78,7 +78,7 @@ def watch(seen: Prometheus, client: Agent, servers: list[Agent]) -> None:
 
 
 def test_alerts_fire_for_a_killed_server_and_a_lost_quorum(start, net):
-    path, flags = program("prometheus"), (TELEMETRY, f"-retry-join={net}.1")
+    path, flags = debian11("prometheus", "usr/bin/prometheus"), (TELEMETRY, f"-retry-join={net}.1")
     servers = [start(OURS, f"s{n}", f"{net}.{n}", "-server", "-bootstrap-expect=3", *flags) for n in (1, 2, 3)]
     client = start(OURS, "client", f"{net}.4", *flags)
     wait_for(lambda: leader_known(client), "a leader")

@@ -78,8 +78,9 @@ VALUES = (
     '"v1"', "`v1`", "web1", "r1", "true", '"t"', "T", "yes", '""', '"a\\nb"', '"\\q"', '"\\x76\\x31"', '"\\u0076\\061"',
     '"\\400"', "linux", "a.b", '"^web[12]$"', '"["', '"(a"', '"a{2,1}"', '"web.*"', "prod", '"+80"', '"é"', '""x', "1x",
     '"\\"', "`a`b", "`a)`", "`\\q`",
-    "`[z-a]`", "`a\\`", "`*`", "`a**`", "`(?<x>a)`", "`+?`", "`a{3,2}?`", "`(`", '"/x"', '"\\U00110000"',
+    "`[z-a]`", "`a\\`", "`*`", "`a**`", "`+?`", "`a{3,2}`", "`(`", '"/x"', '"\\U00110000"',
 )  # fmt: skip
+"""None whose treatment depends on the release of Go that Consul was built with, as `(?<x>a)` does."""
 OPERATORS = (
     " == ", " != ", "==", "!=", " contains ", " not contains ", " matches ", " not matches ", " is ", "  ==\t", " > ",
     " in ",
