@@ -8,13 +8,27 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.server.anonymous import AnonymousService
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
-from tests.support.certificates import Authority
+from tests.support.certificates import DAY, SERVER, Authority
 from tests.support.memory_files import MemoryFiles
 
 AT = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
 CA, OTHER = Authority("ours"), Authority("another")
 
 FILES = MemoryFiles({"ca": CA.pem, "other-ca": OTHER.pem})
+PAIRS = {
+    "server": CA.sign(SERVER, "localhost"),
+    "client": CA.sign("client.dc1.consul", "localhost"),
+    "dc2": CA.sign("server.dc2.consul", "localhost"),
+    "wildcard": CA.sign("*.dc1.consul"),
+    "expired": CA.sign(SERVER, valid=(-3 * DAY, -DAY)),
+    "future": CA.sign(SERVER, valid=(DAY, 3 * DAY)),
+    "for servers only": CA.sign(SERVER, usages=("server",)),
+    "for clients only": CA.sign(SERVER, usages=("client",)),
+    "stranger": OTHER.sign(SERVER),
+}
+for name, (certificate, key) in PAIRS.items():
+    FILES.write_atomic(name, certificate.encode())
+    FILES.write_atomic(f"{name}-key", key.encode())
 
 
 def tls(certificate="", *, ca="ca", **settings):

@@ -18,25 +18,8 @@ from pyconsul_agent.runtime.rpc.requests import RPCLimits
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
-from tests.support.certificates import DAY, SERVER
 from tests.support.memory_net import run
-from tests.unit.runtime.rpc_tls_support import AT, CA, FILES, OK, OTHER, VERIFIED, leader_of, tls, world
-
-PAIRS = {
-    "server": CA.sign(SERVER, "localhost"),
-    "client": CA.sign("client.dc1.consul", "localhost"),
-    "dc2": CA.sign("server.dc2.consul", "localhost"),
-    "wildcard": CA.sign("*.dc1.consul"),
-    "expired": CA.sign(SERVER, valid=(-3 * DAY, -DAY)),
-    "future": CA.sign(SERVER, valid=(DAY, 3 * DAY)),
-    "for servers only": CA.sign(SERVER, usages=("server",)),
-    "for clients only": CA.sign(SERVER, usages=("client",)),
-    "stranger": OTHER.sign(SERVER),
-}
-for name, (certificate, key) in PAIRS.items():
-    FILES.write_atomic(name, certificate.encode())
-    FILES.write_atomic(f"{name}-key", key.encode())
-
+from tests.unit.runtime.rpc_tls_support import AT, OK, VERIFIED, leader_of, tls, world
 
 NOTHING = AgentTLS()
 
