@@ -9,6 +9,8 @@ import time
 import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
+collect_ignore = ["support"]
+"""It has no tests, and to import its sitecustomize.py would take the calls of Linux away."""
 CLOSING_S = 30.0
 
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])

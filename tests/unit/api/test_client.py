@@ -31,7 +31,8 @@ WITHOUT_A_CALL = {
     r"/agent/check/(pass|warn|fail)|/catalog/node/|/templated-policy/name": "another call does the same",
     r"/agent/(monitor|metrics/stream)": "the answer has no end",
     r"/agent/connect/(authorize|ca/roots)": "`consul.tls` asks it",
-    r"/internal/|POST /v1/discovery-chain|/coordinate/update|/status/diagnosis": "for agents, proxies and tools",
+    r"/internal/|POST /v1/discovery-chain|/coordinate/update": "for agents, proxies and tools",
+    r"/status/diagnosis|/health/external": "for `troubleshoot` and the web interface",
     r"/peerings|/exported-services": "there is no cluster peering",
 }
 ID = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
@@ -39,6 +40,7 @@ SAMPLES = {
     "check": pyconsul_agent.Check.ttl(1),
     "status": "passing",
     "archive": b"",
+    "index": 1,
     "operations": [],
     "name_or_id": ID,
 }

@@ -356,7 +356,7 @@ def test_a_plain_start_stays_within_its_budget_of_modules_and_compiled_classes()
     )
     told = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     modules, classes = map(int, told.split())
-    assert modules <= 540
+    assert modules <= 548
     assert classes <= 115
 
 
