@@ -63,8 +63,10 @@ class Health(CachingHandlers):
         asked = NodeSpecificRequest(node=request.query.get("node"), **self._read_fields(request))
         try:
             reply = await read(self._caller, HEALTH_EXTERNAL_CHECKS, asked)
-        except UnknownMethod:
-            raise HTTPError(501, NO_EXTERNAL_CHECKS) from None
+        except HTTPError as error:
+            if isinstance(error.__cause__, UnknownMethod):
+                raise HTTPError(501, NO_EXTERNAL_CHECKS) from None
+            raise
         return json_response(reply.checks or (), request, headers=meta_headers(reply), pretty=self._defaults.pretty)
 
     async def node(self, request: Request) -> Response:

@@ -105,6 +105,12 @@ def kv(**replies):
     return Site(lambda caller, defaults: KV(caller, defaults, value_bytes_max=100), **replies)
 
 
+@pytest.mark.parametrize(("error", "status"), [("rpc: can't find method Health.ExternalChecks", 501), ("EOF", 500)])
+def test_a_server_that_does_not_know_external_checks_is_told_from_one_that_fails(error, status):
+    site = Site(Health, Health_ExternalChecks=RPCError(f"rpc error making call: {error}"))
+    assert site.do("GET /v1/health/external").status == status
+
+
 # --- paths and rules ------------------------------------------------------------------------------------------
 
 
