@@ -361,6 +361,8 @@ class PreparedQueryExecuteResponse(QueryMeta):
     dns: QueryDNSOptions = wire("DNS", default=QueryDNSOptions())
     datacenter: str = wire("Datacenter", default="")
     failovers: int = wire("Failovers", default=0)
+    is_incomplete: bool = later("Incomplete", default=False)
+    """Ours: a datacenter of the failover did not answer, and may have instances."""
 
 
 @struct

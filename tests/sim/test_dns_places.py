@@ -158,6 +158,25 @@ def test_nearest_fails_over_to_another_datacenter_and_returns():
     run_example(scenario, **FLAGS)
 
 
+def test_a_prepared_query_is_denied_only_if_its_failover_has_answered():
+    async def scenario(run):
+        far = run.cluster.add(
+            "far", "10.0.1.11", server=True, bootstrap=True, datacenter="dc2", retry_join_wan=["10.0.0.11"]
+        )
+        far.start()
+        await asyncio.sleep(30)
+        query = {"Name": "q", "Service": {"Service": "web", "Failover": {"Datacenters": ["dc2"]}}}
+        await send(run, "/v1/query", query, method="POST")
+        assert (await ask(run, "client1", "q.query.consul.")).flags & 15 == dns.NXDOMAIN
+        far.kill()
+        for pause_s in (1, 300):  # refusing, then known to have failed
+            await asyncio.sleep(pause_s)
+            assert (await ask(run, "client1", "q.query.consul.", wait_s=15)).flags & 15 == dns.SERVFAIL
+        assert (await run.json("client1", "/v1/query/q/execute"))["Nodes"] == []
+
+    run_example(scenario, **FLAGS)
+
+
 def test_a_recursors_denial_of_a_reverse_name_is_passed_on_only_if_the_catalog_was_asked(monkeypatch):
     async def deny(recursor, data, query, *, tcp):
         return data[:2] + bytes([0x81, 0x80 | dns.NXDOMAIN]) + data[4:]

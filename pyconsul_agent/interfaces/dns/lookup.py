@@ -369,6 +369,8 @@ class Lookups:
             agent=QuerySource(datacenter=config.datacenter, node=config.node_name),
         )
         reply = await self._call(PREPARED_QUERY_EXECUTE, request)
+        if reply.is_incomplete:
+            raise Failed(SERVFAIL)  # compat: Consul denies the name, and resolvers remember that
         ttl = _query_ttl(reply.dns.ttl)
         if ttl is None:
             ttl = resolve.service_ttl(reply.service, config)

@@ -312,7 +312,7 @@ class PreparedQueries(StoreFamily):
         self, found: PreparedQuery, request: PreparedQueryExecuteRequest, reply: PreparedQueryExecuteResponse
     ) -> PreparedQueryExecuteResponse:
         """The first answer with instances among the other datacenters that the query names."""
-        tried = 0
+        tried, is_incomplete = 0, False
         for datacenter in candidates(found.service.failover, self._others()):
             tried += 1
             asked = converted(request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found)
@@ -323,10 +323,11 @@ class PreparedQueries(StoreFamily):
                     "Failed querying for service in datacenter",
                     service=found.service.service, datacenter=datacenter, error=str(error),
                 )  # fmt: skip
+                is_incomplete = True
                 continue
             if reply.nodes:
                 break
-        return replace(reply, failovers=tried)
+        return replace(reply, failovers=tried, is_incomplete=is_incomplete and not reply.nodes)
 
 
 def _has_name(query: PreparedQuery) -> bool:
