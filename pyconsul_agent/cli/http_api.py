@@ -91,6 +91,8 @@ class API:
 
     connection: Connection
     shared_query: Mapping[str, str]
+    timeout_s: float | None = None
+    """For each `get`, of a command that must end even if the agent hangs."""
 
     @property
     def scheme(self) -> str:
@@ -115,7 +117,16 @@ class API:
         self, path: str, query: Query | None = None, *, progress: Callable[[int], object] | None = None
     ) -> Response:
         """GET; any status."""
-        return self.request("GET", path, query, progress=progress)
+        if self.timeout_s is None:
+            return self.request("GET", path, query, progress=progress)
+        transport = HTTPTransport(self.connection, idle_max=0)
+        try:
+            reply = transport.send("GET", self._target(path, query), timeout=self.timeout_s)
+        except errors.RequestTimeout:
+            raise APIError(f'Get "{self.url(path, query)}": no answer in {self.timeout_s:g} s') from None
+        except errors.NoAnswer as error:
+            raise APIError(self.explain(error)) from None
+        return Response(reply.status, reply.body)
 
     def put(self, path: str, query: Query | None = None, body: bytes | None = None) -> Response:
         """PUT; any status."""

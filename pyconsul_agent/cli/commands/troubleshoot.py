@@ -27,6 +27,8 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 ALIVE = 1
 DIAL_S = 2.0
+ANSWER_S = 20.0
+"""For each request: longer than an agent waits for a leader and for a server's connection."""
 PAUSE_S = 0.25
 SETTLE_S = 6.0
 PASSING_KINDS = ("agent-silent", "not-observed")
@@ -68,6 +70,8 @@ class Seen:
     has_acls: bool = False
     is_refused: bool = False
     """The agent takes the token and the servers do not, as with its recovery token."""
+    catalog_error: str = ""
+    """Why else the catalog could not be read."""
     is_follower: bool = False
     divergence: Sequence[str] = ()
     """Why the servers hold different states, or may come to."""
@@ -92,6 +96,8 @@ def faults_of(seen: Seen) -> list[str]:
         if not any(each["Severity"] == CRITICAL and each["Node"] in ("", seen.name) for each in seen.findings or ()):
             faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
         return faults
+    if seen.catalog_error:
+        return [*faults, f"its leader is {seen.leader}, but the catalog cannot be read: {seen.catalog_error}"]
     if seen.is_refused and seen.findings is not None:  # they tell whether it is registered
         return faults
     if seen.is_refused:
@@ -159,9 +165,9 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
     living = [one for one in listed if one["Status"] == ALIVE and "Release" in diagnosis]
     is_cut_off = any(each["Kind"] in NO_CALLS and each["Node"] == name for each in diagnosis.get("Findings") or ())
     leader = "" if is_cut_off else _or_none(api, "/v1/status/leader") or ""
-    nodes = api.get("/v1/catalog/nodes") if leader else None
-    rows = nodes.json() if nodes and nodes.status == 200 else []
-    checks = (_or_none(api, f"/v1/health/node/{name}") or []) if leader else []
+    rows, unread = _nodes(api) if leader else ([], None)
+    is_refused = unread is not None and unread.status == 403
+    checks = (_or_none(api, f"/v1/health/node/{name}") or []) if leader and not unread else []
     alone = not any(state == ALIVE for other, state in members.items() if other != name)
     join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if alone else []
     own, port = told.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
@@ -181,12 +187,21 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         dns=next((url[len(UDP) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP)), ""),
         domain=(debug.get("DNSDomain") or "consul").strip("."),
         has_acls=debug.get("ACLsEnabled") is True,
-        is_refused=nodes is not None and nodes.status == 403,
+        is_refused=is_refused,
+        catalog_error="" if unread is None or is_refused else str(unread),
         is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
         releases={one["Name"]: _release(one.get("Tags") or {}) for one in living},
     )
+
+
+def _nodes(api: API) -> tuple[Any, APIError | None]:
+    """The catalog's nodes, or none and why."""
+    try:
+        return api.get("/v1/catalog/nodes").expect_ok().json(), None
+    except APIError as error:
+        return [], error
 
 
 def _release(tags: Mapping[str, str]) -> str:
@@ -330,7 +345,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if (form := context.text("format")) not in ("pretty", "json"):
         return context.complain(f"Invalid format {form!r}: it is pretty or json")
     problems: list[str] = []
-    outcome = _awaited(lambda: clients(context, problems), seconds(parse_duration(context.text("wait"))))
+    outcome = _awaited(
+        lambda: (replace(api, timeout_s=ANSWER_S) for api in clients(context, problems)),
+        seconds(parse_duration(context.text("wait"))),
+    )
     if ACL_ADVICE in outcome.faults:
         outcome = replace(outcome, faults=[*outcome.faults, *dict.fromkeys(problems)])
     if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
@@ -342,7 +360,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _silent(error: APIError) -> str:
     if error.status:
         return f"the agent refuses to tell about itself: {error}"
-    return f"no agent answers: {error}. Does it run, and does it listen there (client_addr, -http-addr)?"
+    return (
+        f"no agent answers: {error}. Does it run, and does it listen there (client_addr, -http-addr)? "
+        "If it has stopped by itself, the line `fatal error` of its log says why"
+    )
 
 
 TROUBLESHOOT = Command(

@@ -10,6 +10,7 @@ import pytest
 
 from pyconsul_agent.cli import recovery_token
 from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.commands import troubleshoot
 from pyconsul_agent.cli.commands.troubleshoot import Seen, dial_member, dns_fault, faults_of
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
@@ -201,6 +202,23 @@ def test_no_agent_at_all():
     assert code == 1
     assert err.startswith("no agent answers: ")
     assert "connection refused. Does it run" in err
+    assert "`fatal error` of its log" in err
+
+
+def test_an_agent_that_hangs_is_given_up(monkeypatch):
+    monkeypatch.setattr(troubleshoot, "ANSWER_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as paused:
+        code, _, err, _ = ask(["troubleshoot", f"-http-addr=127.0.0.1:{paused.getsockname()[1]}"])
+    assert (code, '/v1/agent/self": no answer in 0.05 s' in err) == (1, True)
+
+
+def test_a_catalog_that_cannot_be_read_is_not_taken_for_an_empty_one():
+    answers = {path: answer for path, answer in IN_CLUSTER.items() if path != "/v1/catalog/nodes"}
+    code, _, err, _ = ask(["troubleshoot"], agent(answers))
+    assert code == 1
+    assert err.splitlines() == [
+        "its leader is 10.0.0.1:8300, but the catalog cannot be read: Unexpected response code: 500 (No cluster leader)"
+    ]
 
 
 def test_an_agent_that_wants_a_token():
