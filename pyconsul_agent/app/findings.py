@@ -25,7 +25,7 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus, release_of
 from pyconsul_agent.structs.methods import STATUS_LEADER
-from pyconsul_agent.structs.observations import Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, Observations, Peer
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.registry import Registry
 from pyconsul_agent.wire.netrpc import without_wrapping
@@ -124,13 +124,14 @@ class Findings:
             wrong_keys=node.wrong_keys(),
             lifetimes=tuple(self._certificates.lifetimes()),
             unfit_certificates=tuple(self._certificates.unfit()),
+            acls=options.acl.default_policy if options.acl.enabled else ACLS_OFF,
             lacks_agent_token=not self._tokens.agent,
             has_synced=self._sync.has_compared,
             node_denied=self._sync.is_node_denied,
             refusals=self._sync.refusals(),
         )
         self._ledger.take(seen, clock.monotonic())
-        node.reports.publish(self._ledger.told, leads=seen.server.leads)
+        node.reports.publish(self._ledger.told, leads=seen.server.leads, acls=seen.acls)
         self._measure()
 
     def _peer(self, member: Member, asked_at: float) -> Peer:
@@ -147,6 +148,7 @@ class Findings:
             can_report=bool(release_of(member)),
             report=report,
             clock_ahead_s=heard.clock_ahead_s if heard else None,
+            lapses=self._node.reports.lapses(member.name),
         )
 
     def _measure(self) -> None:
@@ -184,7 +186,7 @@ class Findings:
     async def _with_tokens(self, seen: Observations) -> Observations:
         if not self._options.acl.enabled or seen.leaderless or seen.call_errors:
             return seen
-        used, now = self._tokens.for_servers(), self._env.clock.monotonic()
+        used, now = self._used_tokens(), self._env.clock.monotonic()
         known = self._known_tokens = {key: each for key, each in self._known_tokens.items() if key in used.values()}
 
         async def check(secret: str) -> None:
@@ -199,12 +201,24 @@ class Findings:
         unseen = () if known.keys() >= set(used.values()) else ("whether the servers know its tokens",)
         return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)
 
+    def _used_tokens(self) -> dict[str, str]:
+        """The secrets that servers must know, by their keys in the configuration."""
+        used = {f"acl.tokens.{name}": secret for name, secret in self._tokens.for_servers().items()}
+        external = self._options.external_checks
+        return used | ({"external_checks.token": external.token} if external.enabled and external.token else {})
+
     async def _with_disk(self, seen: Observations) -> Observations:
         if not (folder := self._options.data_dir):
             return seen
+        files, raft = self._env.files, f"{folder}/raft"
+
+        def look() -> Observations:
+            was_server = not seen.is_server and files.is_dir(raft)
+            return replace(seen, disk=files.space(folder), unused_raft=raft if was_server else "")
+
         try:
             async with timeout(PATIENCE_S):
-                return replace(seen, disk=await self._env.blocking(lambda: self._env.files.space(folder)))
+                return await self._env.blocking(look)
         except OSError as error:
             return replace(seen, unseen=(*seen.unseen, f"its disk ({error.strerror or 'no answer in time'})"))
 

@@ -11,6 +11,8 @@ from pyconsul_agent.structs.member import MemberStatus
 
 OWN_NODE = "its node"
 """Among `Observations.refusals`."""
+ACLS_OFF = "off"
+"""In the place of a default policy."""
 
 
 @struct
@@ -33,6 +35,8 @@ class Report:
     is_answer: bool = wire("Answer", default=False)
     wall_ns: int = wire("Time", default=0)
     leads: bool = wire("Leads", default=False)
+    acls: str = wire("ACLs", default="")
+    """The sender's default policy, or `ACLS_OFF`."""
     faults: tuple[ReportedFault, ...] = wire("Findings", default=())
     omitted: int = wire("Omitted", default=0)
     """How many more did not fit into the packet."""
@@ -48,6 +52,8 @@ class Peer:
     can_report: bool = True
     report: Report | None = None
     clock_ahead_s: float | None = None
+    lapses: int = 0
+    """How often its answers have stopped and come back lately."""
 
 
 @record
@@ -107,14 +113,18 @@ class Observations:
     """Hosts whose gossip cannot be read here, and why."""
     lifetimes: tuple[Lifetime, ...] = ()
     unfit_certificates: tuple[str, ...] = ()
+    acls: str = ACLS_OFF
+    """Its default policy."""
     lacks_agent_token: bool = False
     unknown_tokens: tuple[str, ...] = ()
-    """Keys below `acl.tokens`."""
+    """Keys of the configuration."""
     has_synced: bool = True
     node_denied: bool = False
     refusals: Mapping[str, str] = field(default_factory=dict)
     """What the servers do not register, and their answer."""
     disk: tuple[int, int] | None = None
     """Free and total bytes of the data directory."""
+    unused_raft: str = ""
+    """A server's folder in a client's data directory."""
     unseen: tuple[str, ...] = ()
     """What could not be observed."""

@@ -92,6 +92,20 @@ def configured(**keys):
     return fault
 
 
+def restarted(change):
+    """With its data, and with the flags that `change` makes of its own."""
+
+    async def fault(site, sick):
+        node = site.nodes[sick]
+        before, node.flags = node.flags, change(node.flags)
+        await site.restart(sick)
+        yield
+        node.flags = before
+        await site.restart(sick)
+
+    return fault
+
+
 async def deleted_token(site, sick):
     await site.api("s1").revoke(site.secrets[sick])
     yield
@@ -260,11 +274,30 @@ REGISTRATIONS = {
         external_check({"external-node": "true"}), "leader", "check-unattended", "warning", node="*"
     ),
     "external node without its mark": Row(external_check({}), "follower", "check-unattended", "warning", node="*"),
+    "unknown token for external checks": Row(
+        restarted(lambda flags: flags | {"external_checks": {"enabled": True, "token": UNKNOWN_SECRET}}),
+        "c1",
+        "token-unknown",
+        words="external_checks.token",
+    ),
+    "server allows by default": Row(
+        restarted(lambda flags: flags | {"acl": flags["acl"] | {"default_policy": "allow"}}),
+        "follower",
+        "acl-mismatch",
+        "warning",
+        words="allow by default",
+    ),
 }
 SERVERS = {
     "client switched off": Row(killed, "c1", "agent-failed", "unknown"),
     "server switched off": Row(killed, "follower", "server-missing"),
     "server left": Row(left, "follower", "no-failure-tolerance", "warning", node=""),
+    "server restarted as a client": Row(
+        restarted(lambda flags: flags | {"server": False, "bootstrap_expect": 0}),
+        "follower",
+        "server-as-client",
+        "warning",
+    ),
     "server hears its leader too seldom": Row(strict_autopilot, "follower", "server-lagging", "warning"),
     "server cut off by TLS": Row(certificate(valid=PAST, restart=True), "follower", "server-silent", words="x509"),
     "UDP is blocked": Row(no_udp, "c1", "agent-silent", "unknown", node="*"),
@@ -318,6 +351,35 @@ def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
         )
 
     simulate(scenario)
+
+
+def test_lost_packets_are_named_until_they_end():
+    async def scenario(site):
+        network, sick, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader
+        network.set_link(leader.host, sick, loss=0.4)
+        await asyncio.sleep(120)
+        assert ("packet-loss", "c1") in [(each["Kind"], each["Node"]) for each in await site.findings(leader.name)]
+        network.set_link(leader.host, sick, loss=0.0)
+        await site.until_well(within_s=130)
+
+    simulate(scenario, names=("s1", "s2", "s3", "c1"))
+
+
+def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
+    async def scenario(site):
+        leader = site.cluster.leader
+        sick = next(node for node in site.cluster.servers if node is not leader)
+        await sick.stop()
+        sick.host.disk.wipe()
+        site.certify(sick.name)
+        sick.flags = sick.flags | {"bootstrap_expect": 1}
+        await site.restart(sick.name)
+        await asyncio.sleep(NAMED_WITHIN_S)
+        for name in site.nodes:
+            found = await site.findings(name)
+            assert {each["Node"] for each in found if each["Kind"] == "several-leaders"} == {leader.name, sick.name}
+
+    simulate(scenario, names=("s1", "s2", "s3", "c1"))
 
 
 def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts(monkeypatch):

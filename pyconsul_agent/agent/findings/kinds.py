@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from pyconsul_agent.structs.base import record
 
 HOLD_S = 4.0
+HANDOVER_S = 12.0
+"""A former leader answers as one until its next look."""
 
 
 @record
@@ -37,14 +39,27 @@ KINDS: Mapping[str, Kind] = {
     "certificate-refused": Kind("Give both agents valid certificates of a CA that both trust, and reload them."),
     "gossip-key-wrong": Kind("Give that agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
     "name-taken": Kind("Give one of the two another name with -node."),
-    "join-failed": Kind("Check the join address, and that port 8301 is open for TCP and UDP."),
+    "join-failed": Kind("Check the join address, the datacenter, and that port 8301 is open for TCP and UDP."),
+    "several-leaders": Kind(
+        "Stop the server that began a cluster of its own (-bootstrap, bootstrap_expect = 1), and compare the others' "
+        "data with your last snapshot. Start it again without that setting and with an empty data directory.",
+        HANDOVER_S,
+    ),
+    "server-as-client": Kind("Set `server = true` and restart it. If it is to stay a client, remove that folder."),
+    "packet-loss": Kind("Check the network and the load of both machines; the one that most agents name is at fault."),
     "server-silent": Kind("Start that server, or read its log and check that ports 8300 and 8301 are open."),
-    "server-missing": Kind("Start that server, or replace it; `force-leave -prune` forgets one that is gone for good."),
+    "server-missing": Kind(
+        "Read that server's log and start it, or replace it; `force-leave -prune` forgets one that is gone for good."
+    ),
     "server-lagging": Kind("Check that server's disk, load and network.", HOLD_S),
     "servers-unreachable": Kind("Check that port 8300 of the servers is open, and that all agents agree on TLS."),
-    "no-leader": Kind("Bring a majority of the servers back, or follow the recipe for a lost quorum."),
+    "no-leader": Kind(
+        "If other agents know a leader, repair this one's connection to it. Otherwise bring a majority of the servers "
+        "back; the recipe for a lost quorum is for servers that are gone for good."
+    ),
     "token-missing": Kind("Create a token with the node's identity, and set it with `acl set-agent-token agent`."),
     "token-unknown": Kind("Create a new token, and set it with `acl set-agent-token` or in the configuration."),
+    "acl-mismatch": Kind("Give all servers the same acl.enabled and acl.default_policy, and restart those changed."),
     "registration-refused": Kind(
         "Give its token write access to the node or service, or correct the definition.",
         HOLD_S,

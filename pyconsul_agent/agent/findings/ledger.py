@@ -9,6 +9,7 @@ from pyconsul_agent.agent.findings.kinds import KINDS, OTHER
 from pyconsul_agent.agent.findings.rules import Fault, faults_of_peers, own_faults
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, Finding
+from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import Observations, Report, ReportedFault
 from pyconsul_agent.wire.go.gotypes import format_time
 
@@ -111,10 +112,18 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
         merged += news
         known.update((fault.kind, fault.node) for fault in news)
     merged = [fault for fault in merged if fault.kind != "agent-silent" or ("server-silent", fault.node) not in known]
-    knows_servers = seen.is_server or any(peer.is_server for peer in seen.peers)
-    if ("no-leader", seen.node) in known and knows_servers and not any(report.leads for report in reports):
+    if ("no-leader", seen.node) in known and _nobody_leads(seen):
         return _one_lack_of_leader(merged, seen)
     return merged
+
+
+def _nobody_leads(seen: Observations) -> bool:
+    """Whether every living server says so. One that is silent may lead or follow, beyond a broken link."""
+    servers = [peer for peer in seen.peers if peer.is_server]
+    living = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
+    return bool(seen.is_server or servers) and all(
+        report and any(each.kind == "no-leader" for each in report.faults) for report in living
+    )
 
 
 def _heard(report: Report) -> Iterator[Fault]:
@@ -127,7 +136,7 @@ def _heard(report: Report) -> Iterator[Fault]:
 
 
 def _one_lack_of_leader(faults: Sequence[Fault], seen: Observations) -> list[Fault]:
-    """Nobody is known to lead: that is one finding of the cluster, in a server's words if there are any."""
+    """Nobody leads: that is one finding of the cluster, in a server's words if there are any."""
     servers = {peer.name for peer in seen.peers if peer.is_server} | ({seen.node} if seen.is_server else set())
     best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)
     return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="")]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pyconsul_agent.structs.base import GoTime, record
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
-from pyconsul_agent.structs.observations import OWN_NODE, Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, OWN_NODE, Observations, Peer
 from pyconsul_agent.wire.go.gotypes import format_time
 from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED
 
@@ -20,7 +20,10 @@ SKEW_CRITICAL_S = 3600.0
 LISTED_MAX = 8
 """Faults of one kind, where the catalog or an agent's services could make thousands."""
 SERVERS_ADVISED = 3
+LAPSES_WARNED = 3
+"""A restart or a pause makes one."""
 KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
+ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 TLS_ERRORS = ("x509: ", "tls: ")
 
 
@@ -88,6 +91,19 @@ def _leader(seen: Observations) -> Iterator[Fault]:
         yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
 
 
+def _other_leader(seen: Observations) -> Iterator[Fault]:
+    """This server against one that has just answered as the leader."""
+    for peer in seen.peers:
+        if not (seen.is_server and peer.report and peer.report.leads):
+            continue
+        if seen.server.leads:
+            summary = f"It leads, and so does {peer.name}: the servers form separate clusters with different data."
+            yield Fault("several-leaders", CRITICAL, seen.node, summary, peer.name)
+        elif peer.report.acls and peer.report.acls != seen.acls:
+            summary = f"Its ACLs {ACL_WORDS[seen.acls]}, and those of the leader {peer.name} do not."
+            yield Fault("acl-mismatch", WARNING, seen.node, summary, peer.name)
+
+
 def _servers(seen: Observations) -> Iterator[Fault]:
     judged = seen.server.judged
     if seen.server.leads and not judged:
@@ -122,13 +138,17 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
 def _tokens(seen: Observations) -> Iterator[Fault]:
     if seen.node_denied and seen.lacks_agent_token:
         yield Fault("token-missing", CRITICAL, seen.node, "It has no acl.tokens.agent, and may not register its node.")
-    for name in seen.unknown_tokens:
-        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not know its acl.tokens.{name}.", name)
+    for key in seen.unknown_tokens:
+        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not know its {key}.", key)
 
 
 def _registrations(seen: Observations) -> Iterator[Fault]:
     for what, error in list(seen.refusals.items())[:LISTED_MAX]:
-        if what == OWN_NODE and seen.node_denied and (seen.lacks_agent_token or "agent" in seen.unknown_tokens):
+        if (
+            what == OWN_NODE
+            and seen.node_denied
+            and (seen.lacks_agent_token or "acl.tokens.agent" in seen.unknown_tokens)
+        ):
             continue  # the token's finding says it better
         summary = f"The servers refuse to register {what} ({error})."
         yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
@@ -144,6 +164,9 @@ def _storage(seen: Observations) -> Iterator[Fault]:
         if free < min(max(total // 20, least), most, total // 2):
             summary = f"The disk of its data directory has {free // MIB} of {total // MIB} MiB free."
             yield Fault("disk-space", CRITICAL if free < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
+    if seen.unused_raft:
+        summary = f"It runs as a client, but has been a server: it has the folder {seen.unused_raft}."
+        yield Fault("server-as-client", WARNING, seen.node, summary)
     if seen.server.journal_fails:
         summary = "Its journal cannot be written, so a restart loses the newest history."
         yield Fault("journal-unwritable", WARNING, seen.node, summary)
@@ -164,8 +187,8 @@ def _unseen(seen: Observations) -> Iterator[Fault]:
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
-    _lifetimes, _certificates, _calls, _gossip, _leader, _servers, _tolerance, _tokens, _registrations, _storage,
-    _state, _unseen,
+    _lifetimes, _certificates, _calls, _gossip, _leader, _other_leader, _servers, _tolerance, _tokens, _registrations,
+    _storage, _state, _unseen,
 )  # fmt: skip
 
 
@@ -194,6 +217,9 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
     elif peer.report.omitted:
         summary = f"It has {peer.report.omitted} more findings, which `troubleshoot` on its machine shows."
         yield Fault("not-observed", UNKNOWN, peer.name, summary, "omitted")
+    if peer.lapses >= LAPSES_WARNED:
+        summary = f"Its answers to {observer} have stopped and come back {peer.lapses} times lately."
+        yield Fault("packet-loss", WARNING, peer.name, summary)
 
 
 def _clocks(seen: Observations) -> Iterator[Fault]:

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
@@ -28,6 +29,8 @@ ANSWER_S = 1.0
 """How long answers are waited for."""
 ROUND_TRIP_S_MAX = 4.0
 """A later answer tells too little of the other's clock."""
+QUESTIONS_KEPT = 24
+"""Of so many questions to each member it is remembered whether they were answered."""
 
 
 @record
@@ -56,34 +59,45 @@ class Reports:
         self._member = member
         self._send = send
         self._own: Report | None = None
-        self._asked: set[str] = set()
+        self._asked: dict[str, dict[float, bool]] = {}
+        """By member and stamp, whether the last questions were answered."""
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
         self.heard: dict[str, Heard] = {}
 
-    def publish(self, faults: Sequence[ReportedFault], *, leads: bool) -> None:
+    def publish(self, faults: Sequence[ReportedFault], *, leads: bool, acls: str = "") -> None:
         """What to answer from now on; the last ones are left out if a packet cannot hold all."""
         own = Report(
-            sender=self._name, is_answer=True, leads=leads, faults=tuple(faults), wall_ns=self._clock.wall_ns()
-        )
+            sender=self._name, is_answer=True, leads=leads, acls=acls, faults=tuple(faults),
+            wall_ns=self._clock.wall_ns(),
+        )  # fmt: skip
         while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
             own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
         self._own = own
 
     async def ask(self, members: Sequence[Member]) -> None:
         """Return when all have answered, or after `ANSWER_S`."""
-        self._asked = {member.name for member in members}
+        stamp = self._clock.monotonic()
+        self._asked = {member.name: self._asked.get(member.name, {}) for member in members}
+        for answered in self._asked.values():
+            answered[stamp] = False
+            if len(answered) > QUESTIONS_KEPT:
+                del answered[next(iter(answered))]
         self._awaited = set(self._asked)
         self.heard = {name: heard for name, heard in self.heard.items() if name in self._asked}
         if not members:
             return
         self._complete.clear()
-        question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=self._clock.monotonic()))
+        question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
         for member in members:
             self._send((member.address, member.port), question)
         with suppress(TimeoutError):  # who stays silent is missing in `heard`, or grows old there
             async with timeout(ANSWER_S):
                 await self._complete.wait()
+
+    def lapses(self, name: str) -> int:
+        """How often a member has answered again after it had not, among the last questions."""
+        return sum(now and not before for before, now in pairwise(self._asked.get(name, {}).values()))
 
     def receive(self, data: bytes) -> None:
         """A message that begins with `REPORT_TYPE`."""
@@ -106,6 +120,8 @@ class Reports:
         if report.sender not in self._asked or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
             return
         self.heard[report.sender] = Heard(report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2)
+        if report.stamp in (answered := self._asked[report.sender]):
+            answered[report.stamp] = True
         self._awaited.discard(report.sender)
         if not self._awaited:
             self._complete.set()

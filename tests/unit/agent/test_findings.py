@@ -69,6 +69,13 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         ({"disk": (2 << 30, 1 << 40)}, ""),
         ({"leaderless": "cut", "peers": (heard("b", 0, NO_LEADER),)}, "critical no-leader "),
         ({"leaderless": "cut", "peers": (heard("b", leads=True),)}, "critical no-leader a"),
+        ({"leaderless": "cut", "peers": (heard("b"),)}, "critical no-leader a"),
+        (
+            {"leaderless": "cut", "peers": (Peer(name="b", is_server=True),)},
+            "critical no-leader a, unknown agent-silent b",
+        ),
+        ({**leading(A), "peers": (heard("b", leads=True),)}, ""),  # so short a time is a handover
+        ({"peers": (Peer(name="b", report=Report(), lapses=2),)}, ""),
         ({"is_server": True, "peers": (heard("b", 60, leads=True),)}, "warning clock-skew a"),
         ({"is_server": True, "peers": (heard("b", 60, leads=True), heard("c"))}, "warning clock-skew b"),
     ],
