@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import ConsulError, Forbidden
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import COORDINATE_UPDATE
 from pyconsul_agent.structs.requests import CoordinateUpdateRequest
@@ -39,8 +39,12 @@ async def send_coordinates(
     datacenter: str,
     node: str,
     token: Callable[[], str],
+    judged: Callable[[str, bool], None] = lambda secret, is_allowed: None,
 ) -> None:
-    """Send until cancelled; failures are logged and made up for by the next update."""
+    """Send until cancelled; failures are logged and made up for by the next update.
+
+    `judged` hears whether a token may write the node: this is the only write that an idle agent makes.
+    """
     while True:
         members = delegate.lan_members()
         pause = interval_s(len(members))
@@ -54,3 +58,7 @@ async def send_coordinates(
             await delegate.call(COORDINATE_UPDATE, request)
         except ConsulError as error:
             log.error("Coordinate update error", error=str(error))
+            if isinstance(error, Forbidden):
+                judged(request.token, False)
+        else:
+            judged(request.token, True)

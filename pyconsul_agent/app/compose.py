@@ -229,6 +229,7 @@ class Agent:
                     datacenter=options.datacenter,
                     node=options.node_name,
                     token=lambda: self._own_tokens.agent,
+                    judged=self._findings.note_node_write,
                 ),
                 "coordinates",
             )

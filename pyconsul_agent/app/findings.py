@@ -79,6 +79,7 @@ class Findings:
         self._reused_until = self._wide_until = self._retry_due = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
         """Whether the servers know a secret, and when to ask again."""
+        self._denied_secret: str | None = None
         self._counted: set[tuple[str, str]] = set()
 
     async def run(self) -> None:
@@ -100,6 +101,10 @@ class Findings:
                 await self._look()
                 self._reused_until = clock() + REUSED_S * self._scale
         return self._ledger.visible(may_read)
+
+    def note_node_write(self, secret: str, is_allowed: bool) -> None:
+        """The servers have accepted or denied a write of this node."""
+        self._denied_secret = None if is_allowed else secret
 
     async def _look(self) -> None:
         options, node, clock = self._options, self._node, self._env.clock
@@ -128,6 +133,7 @@ class Findings:
             lacks_agent_token=not self._tokens.agent,
             has_synced=self._sync.has_compared,
             node_denied=self._sync.is_node_denied,
+            coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
         )
         self._ledger.take(seen, clock.monotonic())

@@ -120,6 +120,8 @@ class Observations:
     """Keys of the configuration."""
     has_synced: bool = True
     node_denied: bool = False
+    coordinate_denied: bool = False
+    """Whether its present token was denied the last update of its coordinate."""
     refusals: Mapping[str, str] = field(default_factory=dict)
     """What the servers do not register, and their answer."""
     disk: tuple[int, int] | None = None

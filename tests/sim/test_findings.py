@@ -112,6 +112,16 @@ async def deleted_token(site, sick):
     await site.create_token(sick, at="s1")
 
 
+async def lost_identity(site, sick):
+    api = site.api("s1")
+    own = await api.ok("GET /v1/acl/token/self", token=site.secrets[sick])
+    line = f"PUT /v1/acl/token/{own['AccessorID']}"
+    await api.ok(line, {"NodeIdentities": []})
+    await asyncio.sleep(10)  # an update of the coordinate may take all of the 30 s
+    yield
+    await api.ok(line, {"NodeIdentities": own["NodeIdentities"]})
+
+
 async def refused_service(site, sick):
     api = site.api(sick)
     secret = await api.token(rule("service", "web", "write"))
@@ -274,6 +284,7 @@ REGISTRATIONS = {
         external_check({"external-node": "true"}), "leader", "check-unattended", "warning", node="*"
     ),
     "external node without its mark": Row(external_check({}), "follower", "check-unattended", "warning", node="*"),
+    "agent token lost its rights": Row(lost_identity, "c1", "token-too-weak", "warning"),
     "unknown token for external checks": Row(
         restarted(lambda flags: flags | {"external_checks": {"enabled": True, "token": UNKNOWN_SECRET}}),
         "c1",

@@ -59,6 +59,7 @@ KINDS: Mapping[str, Kind] = {
     ),
     "token-missing": Kind("Create a token with the node's identity, and set it with `acl set-agent-token agent`."),
     "token-unknown": Kind("Create a new token, and set it with `acl set-agent-token` or in the configuration."),
+    "token-too-weak": Kind("Give acl.tokens.agent write access to the node, as its node identity does."),
     "acl-mismatch": Kind("Give all servers the same acl.enabled and acl.default_policy, and restart those changed."),
     "registration-refused": Kind(
         "Give its token write access to the node or service, or correct the definition.",

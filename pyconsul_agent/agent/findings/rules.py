@@ -138,6 +138,9 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
 def _tokens(seen: Observations) -> Iterator[Fault]:
     if seen.node_denied and seen.lacks_agent_token:
         yield Fault("token-missing", CRITICAL, seen.node, "It has no acl.tokens.agent, and may not register its node.")
+    elif seen.coordinate_denied and not seen.node_denied:
+        summary = "Its token may no longer write its node, so the next change of the node or its checks is refused."
+        yield Fault("token-too-weak", WARNING, seen.node, summary)
     for key in seen.unknown_tokens:
         yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not know its {key}.", key)
 
