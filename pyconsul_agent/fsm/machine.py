@@ -53,7 +53,7 @@ def _nowhere(message: str) -> None:
 def _read_extensions(data: bytes) -> tuple[ChunkInfo, str, bytes]:
     """Raises DecodeError."""
     info = decode_chunk_info(data)
-    return info, *decode_note(info.next_extensions)
+    return info, *decode_note(info.note)
 
 
 class StateMachine:

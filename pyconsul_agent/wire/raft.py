@@ -307,18 +307,23 @@ class ChunkInfo:
     | 2     | uint32 | which piece, from 0                                 |
     | 3     | uint32 | how many pieces                                     |
     | 4     | bytes  | extensions of the whole command (last piece's count)|
+    | 1000  | bytes  | ours, and unknown to Consul: see `encode_note`      |
     """
 
     op_num: int
     sequence_num: int
     num_chunks: int
     next_extensions: bytes = b""
+    note: bytes = b""
+
+
+_NOTE_FIELD = 1000
 
 
 def encode_chunk_info(info: ChunkInfo) -> bytes:
     """Zero fields are left out, as protobuf has it."""
     numbers = enumerate((info.op_num, info.sequence_num, info.num_chunks), start=1)
-    rest = bytes_field(4, info.next_extensions) if info.next_extensions else b""
+    rest = b"".join(bytes_field(*field) for field in ((4, info.next_extensions), (_NOTE_FIELD, info.note)) if field[1])
     return b"".join(number_field(number, value) for number, value in numbers if value) + rest
 
 
@@ -326,7 +331,8 @@ def decode_chunk_info(data: bytes) -> ChunkInfo:
     """The ChunkInfo in `data`; unknown fields are skipped. Raises DecodeError."""
     found = {(number, kind): value for number, kind, value in fields_of(data)}
     op_num, sequence_num, num_chunks = (found.get((number, VARINT), 0) for number in (1, 2, 3))
-    return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, found.get((4, BYTES), b""))
+    next_extensions, note = (found.get((number, BYTES), b"") for number in (4, _NOTE_FIELD))
+    return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, next_extensions, note)
 
 
 _NOTE = b"pyconsul-note-1"
@@ -334,16 +340,17 @@ NOTES_CACHED = 1024
 
 
 def encode_note(actor: str, forgets: bytes = b"") -> bytes:
-    """The extensions of a whole command, for the journal: who caused it, and a key whose values are to be erased.
+    """The note of a command, for the journal: who caused it, and a key whose values are to be erased.
 
-    They travel as `next_extensions`, where Consul and our earlier releases hand them to nobody. A command of one
-    entry is for that an operation of one piece.
+    It travels in a field of `ChunkInfo` that Consul and our earlier releases skip; a command of one entry is for that
+    an operation of one piece. Never as `next_extensions`: Consul 1.10 (go-raftchunking 0.6.1) takes those for another
+    `ChunkInfo`, and silently drops the command if they are none.
     """
     return _NOTE + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
 
 
 def decode_note(data: bytes) -> tuple[str, bytes]:
-    """Actor and key; both empty for extensions that are somebody else's or malformed."""
+    """Actor and key; both empty for a note that is somebody else's or malformed."""
     if not data.startswith(_NOTE):
         return "", b""
     try:
@@ -356,4 +363,4 @@ def decode_note(data: bytes) -> tuple[str, bytes]:
 @lru_cache(maxsize=NOTES_CACHED)
 def one_piece(actor: str) -> bytes:
     """The extensions of an entry that holds a whole command of this actor."""
-    return encode_chunk_info(ChunkInfo(0, 0, 1, encode_note(actor)))
+    return encode_chunk_info(ChunkInfo(0, 0, 1, note=encode_note(actor)))

@@ -7,6 +7,7 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.raft import EntryType
+from pyconsul_agent.wire.raft import decode_chunk_info
 from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.issuer import Issuer
 from tests.support.journal_api import ALL_KINDS, ALL_VALUES, changes, files_of, instance, present, restart
@@ -230,5 +231,18 @@ def test_changes_are_selected_by_time_and_deleted_keys_are_found():
             await restart(site, api)
         for query in ("since=yesterday", "op=remove", "actor=", "name=tax", "prefix=a&prefix=b", "kind=acl&service=a"):
             assert (await api.said(f"GET /v1/changes?{query}"))[0] == 400, query
+
+    simulate(scenario)
+
+
+def test_a_note_is_not_among_the_extensions_that_make_consul_1_10_drop_a_command():
+    async def scenario(site):
+        api, entries = await site.server(), []
+        site.cluster.probes.applied.append(lambda node, entry, _: entries.append(entry))
+        for line, body in (("kv/k", "v"), ("kv/k", "v" * 2**19), ("changes/forget?key=k", None)):
+            await api.ok(f"PUT /v1/{line}", body)
+        pieces = [decode_chunk_info(entry.extensions) for entry in entries if entry.extensions]
+        assert [piece.next_extensions for piece in pieces] == [b""] * 4
+        assert [row["Actor"] for row in await changes(api, "key=k")] == [await accessor_of(api, ROOT)] * 2
 
     simulate(scenario)

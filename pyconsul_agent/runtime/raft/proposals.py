@@ -96,6 +96,6 @@ def pieces_of(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | 
     count = -(-len(data) // CHUNK_BYTES)
     notes = [b""] * (count - 1) + [encode_note(actor, forgets) if actor or forgets else b""]
     return [
-        (data[at * CHUNK_BYTES : (at + 1) * CHUNK_BYTES], encode_chunk_info(ChunkInfo(op_num, at, count, note)))
+        (data[at * CHUNK_BYTES : (at + 1) * CHUNK_BYTES], encode_chunk_info(ChunkInfo(op_num, at, count, note=note)))
         for at, note in enumerate(notes)
     ]
