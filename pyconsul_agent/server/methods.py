@@ -10,6 +10,7 @@ from pyconsul_agent.server.blocking import Blocking, Waits
 from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.directory import servers_by_id
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.server.endpoints.connect import ConnectCA, DiscoveryChains
@@ -126,9 +127,13 @@ def offered(
 
 
 def _server_names(core: Core) -> dict[str, str]:
-    """Of raft's configuration, by ID; the address for one that gossip does not know."""
-    found = ((server, core.directory.by_id(server.id)) for server in core.raft.configuration()[0].servers or ())
-    return {server.id: server.address if info is None else info.name for server, info in found}
+    """Of the servers that may have a journal, by ID; the address for one that gossip does not know.
+
+    Raft's configuration is not enough: autopilot takes a dead server out of it within seconds, and its files stay.
+    """
+    names = {server.id: server.address for server in core.raft.configuration()[0].servers or ()}
+    known = servers_by_id(core.lan.members(), core.config.datacenter)
+    return names | {id_: info.name for id_, info in known.items() if info.is_ours or id_ in names}
 
 
 def _of_mesh(

@@ -151,6 +151,21 @@ def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down
     simulate(scenario)
 
 
+def test_a_dead_server_that_autopilot_has_removed_has_not_confirmed_to_forget_until_it_is_pruned():
+    async def scenario(site):
+        first = await site.server(history=ALL_VALUES)
+        others = [await site.agent(name, server=True, retry_join=[first.node.ip], history=ALL_VALUES) for name in "bc"]
+        await asyncio.sleep(30)
+        others[1].node.kill()
+        await asyncio.sleep(60)
+        assert len(await first.ok("GET /v1/status/peers")) == 2
+        assert (await first.ok("PUT /v1/changes/forget?key=password"))["Pending"] == ["c"]
+        await first.ok("PUT /v1/agent/force-leave/c?prune")
+        assert (await first.ok("PUT /v1/changes/forget?key=password"))["Pending"] == []
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("before", [{"kv_prefixes": []}, {"enabled": False}])
 def test_values_of_before_a_prefix_was_kept_are_not_taken_from_the_log(before):
     async def scenario(site):

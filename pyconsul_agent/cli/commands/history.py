@@ -268,8 +268,8 @@ def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -
     key = arguments[0].removeprefix("/")
     if pending := consul.kv.forget(key):
         context.err.write(
-            f"Not confirmed by: {', '.join(pending)}. A server that is down erases the values when it is back; "
-            "for one of an earlier release, repeat this after its upgrade\n"
+            f"Not confirmed by: {', '.join(pending)}. A server that is down, has left or has a full disk erases the "
+            "values when it works again; for one of an earlier release, repeat this after its upgrade\n"
         )
         return 2
     context.say(f"Success! No journal has earlier values of {key}. The raft log and snapshots may: see the manual")

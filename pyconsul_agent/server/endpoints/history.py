@@ -50,7 +50,7 @@ CONFIRM_WAIT_S = ERASE_WAIT_S + 2.0
 class History:
     """`last_index` is the end of raft's log; `settled` is False while a restore may yet be taken back.
 
-    `servers` are the names of raft's servers by ID; `prove` waits until this leader's state is current.
+    `servers` are the names of those that may have a journal, by ID; `prove` waits until this leader's state is current.
     `lists`: the names of keys take `key:list` (`acl.enable_key_list_policy`).
     """
 
