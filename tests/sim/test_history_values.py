@@ -202,6 +202,22 @@ def test_what_is_older_than_max_age_is_neither_served_nor_rebuilt():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("down_s", [100, 200])
+def test_the_time_that_a_server_is_down_does_not_keep_aged_values_in_its_files(down_s):
+    async def scenario(site):
+        api = await site.server(history={**ALL_VALUES, "max_age": "160s"})
+        await api.ok("PUT /v1/kv/k", "leaked")
+        await api.node.stop()
+        await asyncio.sleep(down_s)
+        api.node.start()
+        await asyncio.sleep(20)
+        assert (b"leaked" in stored(api)) == (down_s < 160)
+        await asyncio.sleep(55)
+        assert b"leaked" not in stored(api)
+
+    simulate(scenario)
+
+
 def test_large_values_push_out_older_values_and_no_change_of_health():
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**18})

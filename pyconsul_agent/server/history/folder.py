@@ -43,6 +43,8 @@ class Segment:
     value_bytes: int = 0
     """The part of `size` that is values; 0 until the segment has been written or indexed."""
     index_bytes: int = 0
+    newest_ns: int | None = None
+    """The time of its newest row, once `Folder.is_older` has looked."""
 
     @property
     def name(self) -> str:
@@ -288,6 +290,20 @@ class Folder:
     async def erase_all(self, segment: Segment) -> None:
         """Every value."""
         await self._do(partial(self._scrub, segment, None))
+
+    async def is_older(self, segment: Segment, time_ns: int) -> bool:
+        """Whether all rows of a segment that has ended are from before that time; of a damaged one, they are."""
+
+        def newest_ns() -> int:
+            try:
+                read = blocks.decode(self._read_if_there(segment.name) or b"")
+                return max((row[1] for block in read for row in block.rows()), default=0)
+            except DecodeError:
+                return 0
+
+        if segment.newest_ns is None:
+            segment.newest_ns = await self._do(newest_ns)
+        return segment.newest_ns < time_ns
 
     def _scrub(self, segment: Segment, keeps: Keeps | None, only_with: Sequence[bytes] = (b"",)) -> None:
         if (before := self._read_if_there(segment.name)) is None:

@@ -444,8 +444,12 @@ class Journal:
             self._due.set()
 
     async def _keep_value_limit(self) -> None:
+        """By age, too: a segment is dropped by the beginning of the next, which is late if the server was down."""
+        oldest_ns = self.oldest_ns
         for segment in [segment for segment in self._segments if segment.value_bytes]:
-            if self.sizes[1] <= self._config.value_bytes_max:
+            may_be_aged = segment.began_ns < oldest_ns and segment is not self._open
+            is_aged = may_be_aged and await self._folder.is_older(segment, oldest_ns)
+            if not is_aged and self.sizes[1] <= self._config.value_bytes_max:
                 return
             await self._folder.erase_all(segment)
 
