@@ -185,7 +185,7 @@ class Folder:
                 self._open_index(segment)
         noted = _noted(self._read_if_there(PREFIXES_FILE)) or ()
         if segments and segments[-1].format == 1:  # an earlier release ran last, and kept neither terms nor floors
-            return segments, (), dict.fromkeys(noted, 0)
+            return segments, (), dict.fromkeys(noted, segments[-1].through)
         floors = {prefix: floor for prefix, floor in self._saved(FLOORS_FILE) if prefix.startswith(noted)}
         return segments, self._saved(TERMS_FILE), floors
 

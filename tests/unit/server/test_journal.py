@@ -296,6 +296,18 @@ async def test_a_journal_of_the_first_format_opens_whole(tmp_path):
     assert (tmp_path / "history" / f"{segment}.index").exists()
 
 
+async def test_values_from_before_an_upgrade_are_not_taken_from_the_log_when_the_files_are_lost(tmp_path):
+    (tmp_path / "prefixes").write_bytes(b"\n")  # all keys, since nobody knows when
+    (tmp_path / f"{0:020d}-{NOW_NS}.v1").write_bytes(written([], 0, 2))
+    await (await Server(RealFiles(), str(tmp_path)).start()).journal.stop()
+    for path in tmp_path.glob("*.v*"):
+        path.unlink()
+    server = await Server(RealFiles(), str(tmp_path)).start()
+    server.write(3, at=GoTime(NOW_NS // 10**9))
+    assert [change.has_value for change in await server.read()] == [False, False, True]
+    await server.journal.stop()
+
+
 def rights_of(*rules):
     named = {kind: tuple(Rule(name, level, "") for each, name, level in rules if each == kind) for kind, _, _ in rules}
     return Authorizer(Rules(named, {}), default_allow=False)
