@@ -246,3 +246,24 @@ def test_a_note_is_not_among_the_extensions_that_make_consul_1_10_drop_a_command
         assert [row["Actor"] for row in await changes(api, "key=k")] == [await accessor_of(api, ROOT)] * 2
 
     simulate(scenario)
+
+
+def test_a_report_on_external_checks_makes_rows_when_it_comes_and_goes_and_is_not_rolled_back():
+    async def scenario(site):
+        api = await site.server(history=ALL_VALUES, external_checks={"enabled": True})
+        own, other = "_external-checks/reports/server", "_external-checks/reports/other"
+        await api.ok(f"PUT /v1/kv/{other}", "{}")
+        node = {"Node": "db", "Address": "10.9.0.1", "NodeMeta": {"external-node": "true"}}
+        check = {"CheckID": "up", "Name": "up", "Definition": {"TCP": f"{api.node.ip}:{HTTP_PORT}", "Interval": "30s"}}
+        await api.ok("PUT /v1/catalog/register", {**node, "Check": check})
+        index = await present(api)
+        await asyncio.sleep(200)
+        await api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": other, "Value": "IHt9"}}])
+        assert (await api.ok(f"GET /v1/kv/{own}"))[0]["ModifyIndex"] > index
+        await api.ok(f"DELETE /v1/kv/{other}")
+        rows = await changes(api, "prefix=_external-checks/reports/")
+        assert [subject(row)[1:] for row in rows] == [("create", own), ("create", other), ("delete", other)]
+        plan = await api.ok(f"PUT /v1/changes/rollback?prefix=&index={index}")
+        assert (plan["Done"], plan["Steps"]) == (True, [])
+
+    simulate(scenario)

@@ -26,6 +26,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.wire.external_checks import REPORTS
 
 MIB = 1024 * 1024
 WRITE_AFTER_S = 1.0
@@ -197,6 +198,8 @@ class Journal:
         """A commit of one key."""
         if new.modify_index > self._known:
             key = new.key
+            if old is not None and key.startswith(REPORTS):
+                return
             kept = key.startswith(self._recorded)
             self._tail.append(row := key_set(self._time_ns(), old, new, kept, self._actor))
             size = size_of(row) if kept else ROW_BYTES + len(key)

@@ -8,6 +8,7 @@ from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.history import Change, RollbackReply, RollbackStep
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
+from pyconsul_agent.wire.external_checks import REPORTS
 
 KEYS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
@@ -29,8 +30,10 @@ class Plan:
         self._bytes = 0
 
     def add(self, changes: Iterable[Change]) -> None:
-        """The next changes, with values."""
+        """The next changes, with values. Reports on external checks are left out: their updates make no rows."""
         for change in changes:
+            if change.key.startswith(REPORTS):
+                continue
             self.last_index = change.index
             if change.key not in self._first:
                 self._first[change.key] = Change(

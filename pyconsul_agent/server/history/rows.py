@@ -17,6 +17,8 @@ line of their form.
 A previous version is (index, flags, value). It is stored with the change that ends it, so that a key which was left
 alone for longer than the journal lasts can still be rolled back. The deleted keys of a commit are its last rows, in
 order: a reader can go on behind any of them.
+
+A report on external checks is written anew every minute: only its creation and deletion make rows.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Tables, node_prefix
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.wire.external_checks import REPORTS
 
 Row = tuple[Any, ...]
 Version = tuple[int, int, bytes]
@@ -105,6 +108,8 @@ class Commit:
         return self.rows
 
     def _key_set(self, old: DirEntry | None, new: DirEntry) -> None:
+        if old is not None and new.key.startswith(REPORTS):
+            return
         kept = self._room > 0 and new.key.startswith(self._prefixes)
         row = key_set(self._head[1], old, new, kept, self._actor)
         size = self._add(row)
