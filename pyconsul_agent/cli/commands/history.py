@@ -21,7 +21,7 @@ from pyconsul_agent.api.changes import (
     Version,
 )
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.errors import ChangesGone, LockConflict
+from pyconsul_agent.api.errors import ChangesGone, LockConflict, RequestFailed
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.diffs import difference, preview, printable
 from pyconsul_agent.cli.flags import Flag
@@ -35,6 +35,7 @@ HEAD = ("Index", "Time", "Kind", "Node", "Name", "Change")
 NAMES_SHOWN = 20
 TEXT_CHARACTERS = 100
 UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
+OUTCOME_UNKNOWN = "\nIt may have been carried out all the same, and then as a whole"
 _KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
 _WORDS = {"create": "created", "update": "changed", "delete": "deleted"}
 
@@ -57,7 +58,8 @@ def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *name
         except (ChangesGone, LockConflict, ValueError) as error:
             return context.complain(f"Error! {error}")
         except ConsulError as error:
-            return context.complain(f"Error! {api.explain(error)}")
+            is_doubtful = isinstance(error, RequestFailed) and error.outcome_unknown and "dry-run" not in context.given
+            return context.complain(f"Error! {api.explain(error)}" + OUTCOME_UNKNOWN * is_doubtful)
 
     return run
 

@@ -8,6 +8,8 @@ import pytest
 
 from pyconsul_agent import Agent as AsyncAgent
 from pyconsul_agent import ChangesGone, LockConflict, NotFound, RequestTimeout, Txn
+from pyconsul_agent.errors import LeadershipLost, RPCError
+from pyconsul_agent.server.endpoints import history as endpoint
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.test_later import consul
 
@@ -58,6 +60,18 @@ def test_a_key_that_no_path_reaches_has_versions_and_is_rolled_back(agent, key):
     assert agent.kv.rollback(key, deleted.index)
     assert run(agent, "kv", "rollback", key, first.index)[0] == 0
     assert [(each.value, each.flags) for each in agent.kv.history(key, limit=2)] == [(None, 0), (b"one", 7)]
+
+
+def test_a_rollback_whose_outcome_is_not_known_says_so(agent, monkeypatch):
+    async def lost(*arguments, prefix):
+        raise RPCError(f"{prefix}{LeadershipLost()}")
+
+    index = agent.client.changes().index
+    agent.kv.put("app/doubt", "v")
+    monkeypatch.setattr(endpoint, "propose", lost)
+    code, _, err = run(agent, "kv", "rollback", "-recurse", "app/doubt", index)
+    assert code == 1 and "leadership lost" in err and "may have been carried out" in err
+    assert "may have been" not in run(agent, "kv", "rollback", "-recurse", "app/doubt", 10**9)[2]
 
 
 def test_what_is_not_kept_is_said_so_and_not_written(agent):
