@@ -300,6 +300,18 @@ def test_a_position_outlives_elections_and_restarts_and_not_its_cluster():
     simulate(scenario)
 
 
+def test_a_server_that_does_not_know_the_history_of_a_position_does_not_call_it_another():
+    async def scenario(site):
+        api = await site.server()
+        await api.ask("GET /v1/snapshot")
+        await api.ok("PUT /v1/kv/a", "v")
+        seen = await api.ok("GET /v1/changes?kind=kv")
+        await restart(site, api, meanwhile=lambda: SimFiles(api.node.host.disk).remove_tree(FOLDER))
+        assert "cannot tell" in (await gone(api, f"{seen['Index']}&history={seen['History']}"))["Reason"]
+
+    simulate(scenario)
+
+
 def test_only_a_restore_of_another_log_skips_indexes():
     async def scenario(site):
         api = await site.server()

@@ -41,6 +41,7 @@ from pyconsul_agent.structs.requests import TxnRequest
 
 DISABLED = "the server keeps no journal (history.enabled is false)"
 OTHER_HISTORY = "the position is of another history: the cluster was built anew or recovered, or its journal was lost"
+UNKNOWN_HISTORY = "the server cannot tell whether the position is of its history: its journal began at a snapshot"
 ERASE_WAIT_S = 20.0
 """For one server to erase forgotten values; it reads all its segments for that."""
 ERASE_POLL_S = 0.05
@@ -138,7 +139,9 @@ class History:
         if request.after > self._last_index():
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
         if request.follows and request.history and not journal.terms.has(request.history, request.after):
-            return _dropped(journal) if request.after < journal.since else OTHER_HISTORY
+            if request.after < journal.since:
+                return _dropped(journal)
+            return OTHER_HISTORY if journal.terms.history_at(request.after) else UNKNOWN_HISTORY
         return ""
 
     def _reply(self, journal: Journal, page: Page, request: ChangesRequest, through: int) -> IndexedChanges:
