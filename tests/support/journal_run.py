@@ -30,6 +30,8 @@ from tests.support.checkers.changes import Replica, Row, States, check_forgotten
 FAULTS = (("kill", 4), ("power", 4), ("power_all", 2), ("stop", 1), ("isolate", 3), ("halves", 2), ("wall", 1))
 SPAN_S = 15.0
 CATCH_UP_S = 120.0
+WRITES_MAX = 2000
+"""To pass an old index. One that a restore has made jump stays in the future of the new log."""
 STATUSES = ("passing", "warning", "critical")
 ENDINGS = ("backup", "new cluster", "recovery", "new server")
 SECRET = "a/0"
@@ -189,7 +191,7 @@ class JournalRun:
         leader = await cluster.ready(CATCH_UP_S)
         if self._ending == "backup":
             await self._surely("PUT", "/v1/snapshot", backup)
-        await self._write_keys("new", max(seen["Index"] - leader.raft.applied_index, 0) + 5)
+        await self._write_keys("new", min(max(seen["Index"] - leader.raft.applied_index, 0), WRITES_MAX) + 5)
         position = f"/v1/changes?wait=1s&index={seen['Index']}"
         for node in (node for node in cluster.nodes.values() if node.running):
             for how in (
