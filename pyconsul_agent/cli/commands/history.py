@@ -35,7 +35,7 @@ HEAD = ("Index", "Time", "Kind", "Node", "Name", "Change")
 NAMES_SHOWN = 20
 TEXT_CHARACTERS = 100
 UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
-OUTCOME_UNKNOWN = "\nIt may have been carried out all the same, and then as a whole"
+OUTCOME_UNKNOWN = "\nIt may have been carried out all the same"
 _KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
 _WORDS = {"create": "created", "update": "changed", "delete": "deleted"}
 
