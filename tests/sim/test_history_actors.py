@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.sim.cluster import HTTP_PORT
@@ -265,5 +266,22 @@ def test_a_report_on_external_checks_makes_rows_when_it_comes_and_goes_and_is_no
         assert [subject(row)[1:] for row in rows] == [("create", own), ("create", other), ("delete", other)]
         plan = await api.ok(f"PUT /v1/changes/rollback?prefix=&index={index}")
         assert (plan["Done"], plan["Steps"]) == (True, [])
+
+    simulate(scenario)
+
+
+def test_a_login_is_its_own_actor_and_a_logout_has_the_token_that_ends(monkeypatch):
+    async def scenario(site):
+        api, issuer = await site.client(await site.server()), Issuer()
+        monkeypatch.setattr("tests.support.issuer.time", SimpleNamespace(time=lambda: site.env.clock.wall_ns() / 10**9))
+        await api.ok("PUT /v1/acl/auth-method", {"Name": "m", "Type": "jwt", "Config": issuer.config})
+        await api.ok("PUT /v1/acl/binding-rule", {"AuthMethod": "m", "BindType": "service", "BindName": "web"})
+        made = await api.ok("POST /v1/acl/login", {"AuthMethod": "m", "BearerToken": issuer.jwt("web")}, token="")
+        await api.ok("POST /v1/acl/logout", token=made["SecretID"])
+        rows = await changes(api, f"kind=acl&name={made['AccessorID']}")
+        assert [(row["Action"], row["Actor"]) for row in rows] == [
+            ("create", "acl:login"),
+            ("delete", made["AccessorID"]),
+        ]
 
     simulate(scenario)
