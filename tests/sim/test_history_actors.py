@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.raft import EntryType
+from pyconsul_agent.wire.raft import decode_chunk_info
 from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.issuer import Issuer
 from tests.support.journal_api import ALL_KINDS, ALL_VALUES, changes, files_of, instance, present, restart
@@ -230,5 +232,56 @@ def test_changes_are_selected_by_time_and_deleted_keys_are_found():
             await restart(site, api)
         for query in ("since=yesterday", "op=remove", "actor=", "name=tax", "prefix=a&prefix=b", "kind=acl&service=a"):
             assert (await api.said(f"GET /v1/changes?{query}"))[0] == 400, query
+
+    simulate(scenario)
+
+
+def test_a_note_is_not_among_the_extensions_that_make_consul_1_10_drop_a_command():
+    async def scenario(site):
+        api, entries = await site.server(), []
+        site.cluster.probes.applied.append(lambda node, entry, _: entries.append(entry))
+        for line, body in (("kv/k", "v"), ("kv/k", "v" * 2**19), ("changes/forget?key=k", None)):
+            await api.ok(f"PUT /v1/{line}", body)
+        pieces = [decode_chunk_info(entry.extensions) for entry in entries if entry.extensions]
+        assert [piece.next_extensions for piece in pieces] == [b""] * 4
+        assert [row["Actor"] for row in await changes(api, "key=k")] == [await accessor_of(api, ROOT)] * 2
+
+    simulate(scenario)
+
+
+def test_a_report_on_external_checks_makes_rows_when_it_comes_and_goes_and_is_not_rolled_back():
+    async def scenario(site):
+        api = await site.server(history=ALL_VALUES, external_checks={"enabled": True})
+        own, other = "_external-checks/reports/server", "_external-checks/reports/other"
+        await api.ok(f"PUT /v1/kv/{other}", "{}")
+        node = {"Node": "db", "Address": "10.9.0.1", "NodeMeta": {"external-node": "true"}}
+        check = {"CheckID": "up", "Name": "up", "Definition": {"TCP": f"{api.node.ip}:{HTTP_PORT}", "Interval": "30s"}}
+        await api.ok("PUT /v1/catalog/register", {**node, "Check": check})
+        index = await present(api)
+        await asyncio.sleep(200)
+        await api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": other, "Value": "IHt9"}}])
+        assert (await api.ok(f"GET /v1/kv/{own}"))[0]["ModifyIndex"] > index
+        await api.ok(f"DELETE /v1/kv/{other}")
+        rows = await changes(api, "prefix=_external-checks/reports/")
+        assert [subject(row)[1:] for row in rows] == [("create", own), ("create", other), ("delete", other)]
+        plan = await api.ok(f"PUT /v1/changes/rollback?prefix=&index={index}")
+        assert (plan["Done"], plan["Steps"]) == (True, [])
+
+    simulate(scenario)
+
+
+def test_a_login_is_its_own_actor_and_a_logout_has_the_token_that_ends(monkeypatch):
+    async def scenario(site):
+        api, issuer = await site.client(await site.server()), Issuer()
+        monkeypatch.setattr("tests.support.issuer.time", SimpleNamespace(time=lambda: site.env.clock.wall_ns() / 10**9))
+        await api.ok("PUT /v1/acl/auth-method", {"Name": "m", "Type": "jwt", "Config": issuer.config})
+        await api.ok("PUT /v1/acl/binding-rule", {"AuthMethod": "m", "BindType": "service", "BindName": "web"})
+        made = await api.ok("POST /v1/acl/login", {"AuthMethod": "m", "BearerToken": issuer.jwt("web")}, token="")
+        await api.ok("POST /v1/acl/logout", token=made["SecretID"])
+        rows = await changes(api, f"kind=acl&name={made['AccessorID']}")
+        assert [(row["Action"], row["Actor"]) for row in rows] == [
+            ("create", "acl:login"),
+            ("delete", made["AccessorID"]),
+        ]
 
     simulate(scenario)

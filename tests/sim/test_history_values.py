@@ -151,6 +151,21 @@ def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down
     simulate(scenario)
 
 
+def test_a_dead_server_that_autopilot_has_removed_has_not_confirmed_to_forget_until_it_is_pruned():
+    async def scenario(site):
+        first = await site.server(history=ALL_VALUES)
+        others = [await site.agent(name, server=True, retry_join=[first.node.ip], history=ALL_VALUES) for name in "bc"]
+        await asyncio.sleep(30)
+        others[1].node.kill()
+        await asyncio.sleep(60)
+        assert len(await first.ok("GET /v1/status/peers")) == 2
+        assert (await first.ok("PUT /v1/changes/forget?key=password"))["Pending"] == ["c"]
+        await first.ok("PUT /v1/agent/force-leave/c?prune")
+        assert (await first.ok("PUT /v1/changes/forget?key=password"))["Pending"] == []
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("before", [{"kv_prefixes": []}, {"enabled": False}])
 def test_values_of_before_a_prefix_was_kept_are_not_taken_from_the_log(before):
     async def scenario(site):
@@ -183,6 +198,22 @@ def test_what_is_older_than_max_age_is_neither_served_nor_rebuilt():
         await asyncio.sleep(2)
         assert await changes(api, "kind=kv&kind=config") == [] and b"leaked" not in stored(api)
         assert "max_age" in (await gone(api, rows[0]["Index"]))["Reason"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("down_s", [100, 200])
+def test_the_time_that_a_server_is_down_does_not_keep_aged_values_in_its_files(down_s):
+    async def scenario(site):
+        api = await site.server(history={**ALL_VALUES, "max_age": "160s"})
+        await api.ok("PUT /v1/kv/k", "leaked")
+        await api.node.stop()
+        await asyncio.sleep(down_s)
+        api.node.start()
+        await asyncio.sleep(20)
+        assert (b"leaked" in stored(api)) == (down_s < 160)
+        await asyncio.sleep(55)
+        assert b"leaked" not in stored(api)
 
     simulate(scenario)
 
@@ -265,6 +296,18 @@ def test_a_position_outlives_elections_and_restarts_and_not_its_cluster():
         stream = await Stream.open(site, api, "kind=kv&history", resume=stream.last_id)
         stream.writer.close()
         assert " 410 " in stream.head
+
+    simulate(scenario)
+
+
+def test_a_server_that_does_not_know_the_history_of_a_position_does_not_call_it_another():
+    async def scenario(site):
+        api = await site.server()
+        await api.ask("GET /v1/snapshot")
+        await api.ok("PUT /v1/kv/a", "v")
+        seen = await api.ok("GET /v1/changes?kind=kv")
+        await restart(site, api, meanwhile=lambda: SimFiles(api.node.host.disk).remove_tree(FOLDER))
+        assert "cannot tell" in (await gone(api, f"{seen['Index']}&history={seen['History']}"))["Reason"]
 
     simulate(scenario)
 

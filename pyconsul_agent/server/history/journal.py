@@ -26,6 +26,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.wire.external_checks import REPORTS
 
 MIB = 1024 * 1024
 WRITE_AFTER_S = 1.0
@@ -197,6 +198,8 @@ class Journal:
         """A commit of one key."""
         if new.modify_index > self._known:
             key = new.key
+            if old is not None and key.startswith(REPORTS):
+                return
             kept = key.startswith(self._recorded)
             self._tail.append(row := key_set(self._time_ns(), old, new, kept, self._actor))
             size = size_of(row) if kept else ROW_BYTES + len(key)
@@ -444,8 +447,12 @@ class Journal:
             self._due.set()
 
     async def _keep_value_limit(self) -> None:
+        """By age, too: a segment is dropped by the beginning of the next, which is late if the server was down."""
+        oldest_ns = self.oldest_ns
         for segment in [segment for segment in self._segments if segment.value_bytes]:
-            if self.sizes[1] <= self._config.value_bytes_max:
+            may_be_aged = segment.began_ns < oldest_ns and segment is not self._open
+            is_aged = may_be_aged and await self._folder.is_older(segment, oldest_ns)
+            if not is_aged and self.sizes[1] <= self._config.value_bytes_max:
                 return
             await self._folder.erase_all(segment)
 
