@@ -39,6 +39,7 @@ for (const [name, path, options] of [
     browse(
       `a picture of ${name}`,
       async (page) => {
+        await page.route("**/status/diagnosis*", withoutFolder);
         await open(page, path);
         await settled(page);
         const picture = await webp(page, await page.screenshot());
@@ -47,6 +48,12 @@ for (const [name, path, options] of [
       },
       options,
     );
+}
+
+/** A finding names a certificate in the temporary folder of this run, which is of no use in the manual. */
+async function withoutFolder(route) {
+  const text = JSON.stringify(await ask("/v1/status/diagnosis"));
+  await route.fulfill({ contentType: "application/json", body: text.replace(/\S*\/(?=cert\.pem)/g, "") });
 }
 
 /** The browser itself writes the smaller format. @param {any} page @param {Buffer} png */
