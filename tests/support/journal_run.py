@@ -17,6 +17,7 @@ from datetime import datetime
 from typing import Any
 
 from pyconsul_agent.env.tasks import together
+from pyconsul_agent.server.history.journal import WRITE_AFTER_S
 from pyconsul_agent.server.history.keeping import FOLDER
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, Node, Unmet
 from pyconsul_agent.sim.disk import SimFiles
@@ -74,6 +75,7 @@ class JournalRun:
         """Raises Violation, Unmet or SimError."""
         self._cluster.start(between_s=0.1)
         await self._cluster.ready()
+        await asyncio.sleep(2 * WRITE_AFTER_S)  # who crashes before its first write keeps values only from its restart
         readers = [self._read(number, prefix) for number, prefix in enumerate(("", "", "a/"))]
         await together(self._faults_and_calm(), *readers, self._write_on())
         for node in self._cluster.servers:

@@ -32,6 +32,7 @@ TABLE = {key: (kind, default) for key, kind, default in table()}
 TLS_BLOCKS = ("", "tls.defaults.", "tls.internal_rpc.", "tls.https.", "tls.grpc.")
 VALUES = {
     "limits.txn_max_req_len": 1 << 20,
+    "history.max_value_bytes": 1 << 20,
     "acl.down_policy": "deny",
     **{f"telemetry.{name}": "10.0.0.9:8125" for name in ("statsd_address", "statsite_address", "dogstatsd_addr")},
     "telemetry.prefix_filter": ["-consul.rpc"],
