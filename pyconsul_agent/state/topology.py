@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import config_entry, health, intention, virtual_ip
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.discovery_chain import Evaluation
@@ -46,7 +47,7 @@ class Mesh:
         self._proxies = [row.service.proxy for row in store.tables.services.lookup("kind", CONNECT_PROXY.encode())]
 
     def around(self, name: str, kind: str, shows: Callable[[str], bool] = lambda name: True) -> ServiceTopology:
-        """The neighbors of a service or an ingress gateway. Raises RPCError for a chain that does not compile.
+        """The neighbors of a service or an ingress gateway.
 
         A neighbor that `shows` refuses is only named, so that the reply's filter can say that it left one out: its
         instances are not read, and the chains of its other upstreams are not compiled.
@@ -117,12 +118,19 @@ class Mesh:
         return IntentionDecisionSummary(default_allow=self._default_allow, allowed=self._default_allow)
 
     def _targets(self, upstream: str) -> list[str]:
-        """The services of this datacenter at which calls to an upstream end."""
+        """The services of this datacenter at which calls to an upstream end.
+
+        compat: an upstream whose chain does not compile stands for itself. Consul has no topology for a service that
+        such a chain leads to.
+        """
         entries = self._store.tables.config_entries
         if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING):
             return [upstream]  # most upstreams of a mesh, whose chains would take long to compile
         asked = Evaluation(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
-        _, chain = config_entry.discovery_chain(self._store, self._watch, asked)
+        try:
+            _, chain = config_entry.discovery_chain(self._store, self._watch, asked)
+        except RPCError:  # a leader of Consul 1.16.4 accepts proxy-defaults that break a chain
+            return [upstream]
         return [each.service for each in (chain.targets or {}).values() if each.datacenter == self._datacenter]
 
     def _instances(self, names: Iterable[str]) -> tuple[CheckServiceNode, ...] | None:

@@ -23,6 +23,7 @@ from pyconsul_agent.state import (
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.intention_rules import intention_hash
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.topology import Mesh
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken, ACLTokenPolicyLink
 from pyconsul_agent.structs.base import GoTime
@@ -212,6 +213,18 @@ def test_a_link_stays_until_its_last_proxy_goes(bench):
     bench.gone("web-proxy", "n2")
     assert bench.links() == []
     assert bench.store.index(gateway.MESH_TOPOLOGY) == bench.index
+
+
+def test_a_chain_that_does_not_compile_leaves_every_service_its_topology(bench):
+    bench.entry(kind="service-defaults", name="db", protocol="tcp")
+    bench.entry(kind="service-resolver", name="api", redirect={"Service": "db"})
+    bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=["api"])
+    with bench.begin() as txn:  # as a leader of Consul 1.16.4 logs them
+        defaults = checked(entry_of({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}))
+        config_entry.put(txn, replace(defaults, logged_protocol=""))
+    mesh = Mesh(bench.store, WatchSet(), "dc1", default_allow=True)
+    assert list(mesh.around("web", "").upstream_sources) == ["api"]
+    assert not mesh.around("db", "").downstream_sources
 
 
 def test_a_restored_state_has_the_same_gateways_and_links(bench):
