@@ -42,6 +42,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.slices import LARGE, Steps, mapped, whole
 from pyconsul_agent.structs.topology import ServiceTopology
+from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -102,7 +103,7 @@ class InternalUI(ServerHandlers):
         """Every service, its instances and checks counted."""
         fields = self._fields(request)
         reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
-        found = await paced(summaries(reply.nodes or (), later=self._later))
+        found = await paced(summaries(reply.nodes or (), presented=self._defaults.presented))
         await paced(_note_gateways(found, reply.gateways or ()))
         return self._answer(found, request, reply)
 
@@ -147,16 +148,10 @@ class InternalUI(ServerHandlers):
         ]
         datacenter = datacenter_of(request, self._defaults)
         linked = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
-        found = await paced(summaries(rows, later=self._later, also=linked))
+        found = await paced(summaries(rows, presented=self._defaults.presented, also=linked))
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
-        nodes: dict[str, list[str]] = {}
-        for row in rows:
-            if row.service is not None and row.node is not None:
-                nodes.setdefault(row.service.service, []).append(row.node.node)
         for each in found:
             del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
-            if not self._later:  # compat: 1.10 names a node once for each instance
-                each["Nodes"] = sorted(nodes.get(each["Name"], ())) or None
             if known := addresses.get(each["Name"]):
                 each["GatewayConfig"] = Ordered(Addresses=list(known))
         return self._answer(found, request, reply)
@@ -181,14 +176,12 @@ class InternalUI(ServerHandlers):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
         asked = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
         reply = await self._ask(methods.INTERNAL_SERVICE_TOPOLOGY, asked)
-        found = reply.service_topology or ServiceTopology()
+        found, presented = reply.service_topology or ServiceTopology(), self._defaults.presented
         shown = Ordered(
             Protocol=found.metrics_protocol,
             TransparentProxy=found.transparent_proxy,
-            Upstreams=_neighbors(found.upstreams, found.upstream_sources, found.upstream_decisions, self._later),
-            Downstreams=_neighbors(
-                found.downstreams, found.downstream_sources, found.downstream_decisions, self._later
-            ),
+            Upstreams=_neighbors(found.upstreams, found.upstream_sources, found.upstream_decisions, presented),
+            Downstreams=_neighbors(found.downstreams, found.downstream_sources, found.downstream_decisions, presented),
             FilteredByACLs=reply.filtered_by_acls,
         )
         return self._answer(shown, request, reply)
@@ -251,7 +244,7 @@ def node_json(row: NodeInfo) -> NodeInfo:
 
 
 def summaries(
-    rows: Sequence[CheckServiceNode], *, later: bool = False, also: Iterable[str] = ()
+    rows: Sequence[CheckServiceNode], *, presented: Presented = REFERENCE, also: Iterable[str] = ()
 ) -> Steps[list[Ordered]]:
     """Instances summed up by service, in the order of names. Those of proxies and in `also` need no instance."""
     by_name: dict[str, list[CheckServiceNode]] = {name: [] for name in also}
@@ -267,7 +260,7 @@ def summaries(
     yield from mapped(rows, note)
     found, count = [], 0
     for name in sorted(by_name):
-        found.append(_summary(name, by_name[name], proxies.get(name, ()), later))
+        found.append(_summary(name, by_name[name], proxies.get(name, ()), presented))
         count += len(by_name.pop(name)) + len(proxies.pop(name, ()))
         if count > LARGE:
             count = 0
@@ -306,10 +299,10 @@ def _neighbors(
     rows: Sequence[CheckServiceNode] | None,
     sources: Mapping[str, str] | None,
     decisions: Mapping[str, IntentionDecisionSummary] | None,
-    later: bool,
+    presented: Presented,
 ) -> list[Ordered]:
     """One side of a topology: each service with why it is there and what intentions say. Proxies are not listed."""
-    found = [each for each in whole(summaries(rows or (), later=later)) if each.get("Kind") != "connect-proxy"]
+    found = [each for each in whole(summaries(rows or (), presented=presented)) if each.get("Kind") != "connect-proxy"]
     for each in found:
         del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
         each["Source"] = (sources or {}).get(each["Name"], "")
@@ -317,10 +310,13 @@ def _neighbors(
     return found
 
 
-def _summary(name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], later: bool) -> Ordered:
+def _summary(
+    name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], presented: Presented
+) -> Ordered:
     """The checks of a service's proxies count for it, and a node's only once."""
     services = [row.service for row in rows if row.service is not None]
     nodes = [row.node for row in rows if row.node is not None]
+    names = [node.node for node in nodes]
     checks = {(check.node, check.check_id): check.status for row in (*rows, *proxies) for check in row.checks or ()}
     counts = Counter(checks.values())
     out = Ordered()
@@ -330,7 +326,7 @@ def _summary(name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[Chec
         Name=name,
         Datacenter=nodes[-1].datacenter if nodes else "",
         Tags=sorted({tag for each in services for tag in each.tags or ()}) or None,
-        Nodes=sorted({node.node for node in nodes}) or None,
+        Nodes=sorted(set(names) if presented.is_later else names) or None,  # compat: in 1.10 once for each instance
         ExternalSources=sorted({(each.meta or {}).get(EXTERNAL_SOURCE, "") for each in services} - {""}) or None,
         InstanceCount=len(rows),
         ChecksPassing=counts["passing"],
@@ -338,7 +334,7 @@ def _summary(name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[Chec
         ChecksCritical=counts["critical"],
         GatewayConfig={},
         TransparentProxy={row.service.proxy.mode for row in proxies if row.service is not None} == {"transparent"},
-        **({"ConnectNative": any(each.connect.native for each in services)} if later else {}),
+        **({"ConnectNative": any(each.connect.native for each in services)} if presented.later_members else {}),
         ConnectedWithProxy=bool(proxies),
         ConnectedWithGateway=False,
     )
