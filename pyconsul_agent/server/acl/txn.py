@@ -91,6 +91,9 @@ class TxnJudge:
                 judge_node(self._store, self._by, check.node, "")
         else:
             key = service_key(check.node, check.service_id)
-            if check.service_id and key not in self._written and self._store.tables.services.get(key) is None:
+            service = self._written.get(key)
+            if check.service_id and service is None and self._store.tables.services.get(key) is None:
                 allow_stored(self._by, check.service_name, check.service_name)  # a lacking right is named first
-            judge_check(self._store, self._by, check, self._written.get(key))
+                if self._by.service_write_all():  # whatever gets this ID meanwhile may be written: the state decides
+                    service = NodeService(id=check.service_id, service=check.service_name)
+            judge_check(self._store, self._by, check, service)
