@@ -18,6 +18,8 @@ from tests.support.processes import DNS_PORT, HTTP_PORT, AgentProcess, words_of
 from tests.support.waiting import wait_for
 
 LATER, EARLIER = "1.16.4", "1.10.11"
+BINARIES = {LATER: "CONSUL_116", EARLIER: "CONSUL_110"}
+"""The variable that names the binary of each version."""
 GRPC_PORT = 8502
 TIMEOUT_S = 30.0
 

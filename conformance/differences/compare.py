@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from conformance.differences.families import SERVICES
-from conformance.differences.messages import Reply, Request
+from conformance.differences.messages import Json, Reply, Request
 
 GRAVE = ("crash", "status", "state")
 """After these harms the states differ, so the write is taken back."""
@@ -40,6 +40,8 @@ class Difference:
     read: Request | None = None
     diagnosis: str = field(default="", compare=False)
     """What our server says of itself when its rows differ from those of Consul in the same cluster."""
+    instances: Sequence[Json] = field(default=(), compare=False)
+    """The instances that Consul lists for the read's token, if the read is one of `pair.DERIVED`."""
 
     @property
     def may_be_delay(self) -> bool:
@@ -63,13 +65,18 @@ def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, A
         yield where, ours, real
     elif where in NEIGHBORS:
         yield from _unequal_neighbors(ours, real, where)
-    elif len(ours) != len(real):
+    elif len(ours) != len(real) or (where == ".Errors" and _places(ours) != _places(real)):
         yield f"{where} rows", [row for row in ours if row not in real], [row for row in real if row not in ours]
     elif all(row in real for row in ours) and all(row in ours for row in real):
         yield f"{where} order", ours, real
     else:
         for one, other in zip(ours, real, strict=True):
             yield from unequal(one, other, where)
+
+
+def _places(errors: list[Json]) -> list[int]:
+    """The operations of a transaction that have failed."""
+    return [error["OpIndex"] for error in errors]
 
 
 def _unequal_neighbors(ours: list[Any], real: list[Any], where: str) -> Iterator[tuple[str, Any, Any]]:

@@ -9,13 +9,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from conformance.differences.agents import EARLIER, LATER, Program
+from conformance.differences.agents import BINARIES, LATER, Program
 from conformance.differences.families import FAMILIES
 from conformance.differences.pair import LAYOUTS, LEADERS, Pair, Setup
 from tests.support.addresses import claimed_net, own
 from tests.support.processes import OURS
 
-BINARIES = {LATER: "CONSUL_116", EARLIER: "CONSUL_110"}
 FIRST_FRESH = "DIFFERENCES_FIRST_SEED"
 """Carries the draw to the workers of pytest-xdist, which must all collect the same tests."""
 

@@ -47,7 +47,6 @@ ACL_VIEWS = """acl/policy/name/p1 acl/role/name/r1 @acl/token/self @kv/?recurse 
     @config/service-defaults"""
 UI_VIEWS = """internal/ui/services internal/ui/nodes internal/ui/gateway-services-nodes/{g}
     internal/ui/gateway-intentions/{g} internal/ui/service-topology/{s}?kind="""
-LOCAL_VIEWS = "agent/services agent/checks"
 LATER_READS = re.compile(r"\.virtual|merge-central-config|catalog/services\?filter")
 """Additions that our default version answers and 1.10.11 does not."""
 
@@ -95,8 +94,12 @@ FAMILIES = {
         "discovery-chain/{s} health/connect/{s} health/connect/web?merge-central-config connect/intentions",
         length=40,
     ),
-    "agent": Family("local:8 local_check:3 local_end:2 entry:2", "", LOCAL_VIEWS, length=25, is_local=True),
-    "envoy": Family("local:5 local_end:1 entry:8 intention:3 instance:4", "", "ENVOY:{p}", length=25, is_local=True),
+    "agent": Family(
+        "local:8 local_check:3 local_end:2 entry:2", "agent/checks", "agent/services", length=25, is_local=True
+    ),
+    "envoy": Family(
+        "local:5 local_end:1 entry:8 intention:3 instance:4", "agent/checks", "ENVOY:{p}", length=25, is_local=True
+    ),
 }
 POOLS = {"{n}": NODES, "{s}": SERVICES, "{g}": GATEWAYS, "{k}": KEYS, "{c}": KINDS, "{p}": PROXIES}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import tempfile
 import time
@@ -13,6 +14,7 @@ from pathlib import Path
 from conformance.differences.agents import Agent, Program, configuration, prepare
 from conformance.differences.caller import Caller
 from conformance.differences.compare import Difference, compare
+from conformance.differences.families import NODES
 from conformance.differences.messages import SNAPSHOT, Json, Reply, Request
 from conformance.differences.watchers import REFRESHED, Watchers
 from tests.support.waiting import until
@@ -25,6 +27,8 @@ LAYOUTS = {
     "consul-leads": "two servers of one cluster",
 }
 LEADERS = {"ours-leads": 0, "consul-leads": 1}
+DERIVED = re.compile("ingress|topology|catalog/node/")
+"""Reads whose differences are judged by the instances that exist."""
 MEMORY = Path("/dev/shm")
 COALESCE_S = 0.25
 """Consul collects changes for 0.2 s before a proxy gets them."""
@@ -216,9 +220,20 @@ class Pair:
             elif watch_s and "/query/" not in read.path:  # these have an index, but never wait
                 missed = list(self._missed(read, ours, real, watch_s))
                 found += [] if differences else missed
+        tokens = {each.read.token for each in found if each.read and DERIVED.search(each.read.path)}
+        instances = {token: self._instances(token) for token in tokens}
+        found = [replace(each, instances=instances.get(each.read and each.read.token, ())) for each in found]
         if self._leader is not None and any(each.harm == "state" for each in found):
             diagnosis = self.sides[0].server.http("GET", "/v1/status/diagnosis").body.decode()
             return [replace(each, diagnosis=diagnosis) for each in found]
+        return found
+
+    def _instances(self, token: str) -> list[Json]:
+        found: list[Json] = []
+        for node in NODES:
+            reply = self.sides[-1].server.http("GET", f"/v1/catalog/node-services/{node}?stale", token=token)
+            listed = json.loads(reply.body) if reply.status == 200 else None
+            found += [each | {"Node": node} for each in (listed or {}).get("Services") or ()]
         return found
 
     def _indexes(self, read: Request, ours: Reply, real: Reply) -> list[Difference]:

@@ -1,6 +1,6 @@
-"""Record what Consul 1.16.4 answers to saved sequences.
+"""Record what Consul answers to saved sequences.
 
-    CONSUL_116=PATH python -m conformance.differences.record [NAME...]
+    CONSUL_116=PATH CONSUL_110=PATH python -m conformance.differences.record [NAME...]
 
 Without names, all are recorded. Two Consuls get each sequence, and it is refused if they disagree. A mixed sequence is
 written to a leader of ours, and what is recorded of Consul is what it then shows as the follower.
@@ -8,14 +8,13 @@ written to a leader of ours, and what is recorded of Consul is what it then show
 
 from __future__ import annotations
 
-import itertools
 import os
 import sys
 import time
 from contextlib import closing
 
 from conformance.differences import sequences
-from conformance.differences.agents import LATER, Program
+from conformance.differences.agents import BINARIES, Program
 from conformance.differences.caller import Caller
 from conformance.differences.compare import unequal
 from conformance.differences.messages import SNAPSHOT, Reply, with_option
@@ -56,18 +55,18 @@ def record(pair: Pair, name: str) -> bool:
 
 def main(names: list[str]) -> int:
     """The exit code."""
-    if not (binary := os.environ.get("CONSUL_116")) or set(names) - set(sequences.names()):
+    saved = {name: sequences.load(name) for name in sequences.names() if name in names or not names}
+    if set(names) - set(saved) or not all(os.environ.get(BINARIES[each.beside]) for each in saved.values()):
         print(__doc__, file=sys.stderr)
         return 2
-    consul, results = Program((binary,), LATER), []
+    results = []
     sequences.RECORDINGS.mkdir(exist_ok=True)
-    saved = {name: sequences.load(name) for name in names or sequences.names()}
-    for mixed, acl in itertools.product((False, True), repeat=2):
-        setup = Setup(Program(OURS, LATER), consul, "ours-leads", acl) if mixed else Setup(consul, consul, acl=acl)
+    kinds = {name: (each.beside, each.mixed, each.needs_acls) for name, each in saved.items()}
+    for version, mixed, acl in sorted(set(kinds.values())):
+        consul = Program((os.environ[BINARIES[version]],), version)
+        setup = Setup(Program(OURS, version), consul, "ours-leads", acl) if mixed else Setup(consul, consul, acl=acl)
         with claimed_net("127.0.77") as net, closing(Pair(setup, net)) as pair:
-            results += [
-                record(pair, name) for name, each in saved.items() if (each.mixed, each.needs_acls) == (mixed, acl)
-            ]
+            results += [record(pair, name) for name, kind in kinds.items() if kind == (version, mixed, acl)]
     print(f"{results.count(True)} passed, {results.count(False)} failed")
     return int(not all(results))
 

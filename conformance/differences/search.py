@@ -33,12 +33,13 @@ class Finding:
         lines = [found.kind, *(f"    {step}" for step in self.steps), f"  at {found.read or 'the last request'}"]
         return "\n".join([*lines, f"  ours: {json.dumps(found.ours)[:700]}", f"  real: {json.dumps(found.real)[:700]}"])
 
-    def save(self, folder: Path, prefix: str, layout: str) -> Path:
+    def save(self, folder: Path, prefix: str, layout: str, beside: str) -> Path:
         """Write it as a sequence."""
         found = self.difference
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f"{prefix}-{'-'.join(re.findall('[a-z0-9]+', found.kind.lower()))}.json"
-        path.write_text(Saved(found.kind, layout in LEADERS, self.steps, [found.read] if found.read else []).text())
+        reads = [found.read] if found.read else []
+        path.write_text(Saved(found.kind, layout in LEADERS, self.steps, reads, beside).text())
         return path
 
 

@@ -1,8 +1,9 @@
 """Shrunk sequences as files, and the answers of one agent to them.
 
-A file has `about`, `mixed`, `requests` and `reads`. A request is `[method, path, body]`, with a fourth item for `token`
-and `makes` where needed; without `makes`, what a request creates is numbered by its kind. A read is a path, `A:name`,
-`SRV:name` or `ENVOY:proxy`, or a list of that and a token.
+A file has `about`, `mixed`, `requests` and `reads`, and `beside` unless that is 1.16.4.
+A request is `[method, path, body]`, with a fourth item for `token` and `makes` where needed; without `makes`, what a
+request creates is numbered by its kind. A read is a path, `A:name`, `SRV:name` or `ENVOY:proxy`, or a list of that and
+a token.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from conformance.differences.agents import LATER
 from conformance.differences.caller import Caller
 from conformance.differences.families import read_of
 from conformance.differences.messages import SNAPSHOT, Json, Request
@@ -40,6 +42,8 @@ class Saved:
     mixed: bool
     steps: list[Request]
     reads: list[Request]
+    beside: str = LATER
+    """The version of Consul whose answers count."""
 
     @property
     def needs_acls(self) -> bool:
@@ -53,6 +57,7 @@ class Saved:
             requests.append([step.method, step.path, step.body, *([more] if more else [])])
         reads = [[_named(read), read.token] if read.token else _named(read) for read in self.reads]
         head = f'"about": {json.dumps(self.about)},\n"mixed": {json.dumps(self.mixed)}'
+        head += "" if self.beside == LATER else f',\n"beside": "{self.beside}"'
         return f'{{\n{head},\n"requests": {one_per_line(requests)},\n"reads": {json.dumps(reads)}\n}}\n'
 
     def answers(self, caller: Caller, pause: Callable[[float], object]) -> list[Json]:
@@ -102,4 +107,4 @@ def parse(text: str) -> Saved:
             options.setdefault("makes", f"<{what}{made[what]}>")
         steps.append(Request(method, path, body, **options))
     reads = [read_of(each) if isinstance(each, str) else read_of(*each) for each in document["reads"]]
-    return Saved(document["about"], document["mixed"], steps, reads)
+    return Saved(document["about"], document["mixed"], steps, reads, document.get("beside", LATER))

@@ -67,16 +67,15 @@ class SimulatedLine:
 
 
 @contextlib.contextmanager
-def simulated(*, acl: bool) -> Iterator[SimulatedLine]:
-    """A server that presents 1.16.4, in the state at which real ones begin a sequence. It may log no defect."""
+def simulated(version: str, *, acl: bool) -> Iterator[SimulatedLine]:
+    """A server as beside this version, in the state at which real ones begin a sequence. It may log no defect."""
     with World(seed=1) as world:
         cluster, line = Cluster(world), SimulatedLine(world)
-        node = cluster.add(
-            "server0", line.address, **configuration(LATER, acl=acl), bootstrap=True, present_version=LATER
-        )
+        presented = {"present_version": LATER} if version == LATER else {}
+        node = cluster.add("server0", line.address, **configuration(version, acl=acl), **presented, bootstrap=True)
         node.start()
         world.run(cluster.until("the server runs", lambda: node.running, TIMEOUT_S))
-        prepare(Caller(line), LATER)
+        prepare(Caller(line), version)
         assert line.http("PUT", SNAPSHOT, line.http("GET", SNAPSHOT).body).status == 200
         yield line
         world.run(cluster.stop())

@@ -1,4 +1,4 @@
-"""Each saved sequence gets from our simulated server what Consul 1.16.4 answered. No binary is needed."""
+"""Each saved sequence gets from our simulated server what Consul answered. No binary is needed."""
 
 import json
 
@@ -15,7 +15,7 @@ def test_a_sequence_is_answered_as_recorded(name):
     """The answers to its writes, and to its reads after every write."""
     recording, saved = sequences.RECORDINGS / f"{name}.json", sequences.load(name)
     assert recording.exists(), f"no recording: run `python -m conformance.differences.record {name}`"
-    with simulated(acl=saved.needs_acls) as line:
+    with simulated(saved.beside, acl=saved.needs_acls) as line:
         answers = saved.answers(Caller(line), line.pause)
     assert list(unequal(answers, json.loads(recording.read_text()))) == [], saved.about
 

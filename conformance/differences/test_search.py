@@ -45,9 +45,28 @@ def test_the_exception_for_the_topology_covers_only_the_services_that_its_line_n
     read = replace(read_of("/v1/internal/ui/service-topology/web?kind="), route="internal/ui/service-topology")
     [found] = compare(Reply(200, {"Upstreams": []}), Reply(200, {"Upstreams": [{"Name": "db"}]}), read)
     for name, is_covered in (("web", True), ("api", False)):
-        assert (
-            bool(explanation(found, [register(Service={"Service": name, "Connect": {"Native": True}})])) is is_covered
-        )
+        native = {"Service": name, "Connect": {"Native": True}}
+        assert bool(explanation(replace(found, instances=[native]), [register()])) is is_covered
+
+
+def test_the_exception_for_wildcards_does_not_cover_a_registered_service_of_the_mesh():
+    """Only its proxy, or only its instance, is not enough for an ingress gateway's `*`."""
+    entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Services": [{"Name": "*"}]}]}
+    read = replace(read_of("/v1/health/ingress/web"), route="health/ingress")
+    [found] = compare(Reply(200, []), Reply(200, [{"Service": {"Service": "in"}}]), read)
+    own = {"Service": "web", "Connect": {}, "Proxy": {}}
+    proxy = {"Service": "web-proxy", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
+    for instances, is_covered in (([own], True), ([proxy], True), ([own, proxy], False)):
+        steps = [Request("PUT", "/v1/config", entry)]
+        assert bool(explanation(replace(found, instances=instances), steps)) is is_covered
+
+
+def test_the_exception_for_the_services_of_a_node_covers_no_leak():
+    """An instance that we show must be one that the token may read by its name."""
+    read, row = replace(read_of("/v1/catalog/node/n1"), route="@catalog/node"), {"Node": "n1", "ID": "s1"}
+    [found] = compare(Reply(200, {"Services": {"s1": row}}), Reply(200, {"Services": {}}), read)
+    assert explanation(replace(found, instances=[row]), [register()])
+    assert not explanation(found, [register()])
 
 
 def test_shrinking_leaves_the_steps_and_members_that_matter():

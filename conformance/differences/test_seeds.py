@@ -16,14 +16,15 @@ pytestmark = pytest.mark.long
 
 def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig, record_property):
     """A failure lists its findings, each with the file of its sequence."""
-    later = pytestconfig.getoption("beside") == LATER
+    beside = pytestconfig.getoption("beside")
+    later = beside == LATER
     search = Search(pair_of(layout, family == "acl", FAMILIES[family].is_local), pytestconfig.getoption("shrinks"))
     findings = search.run(Writer(seed, family).sequence(later=later), reads_of(family, later=later))
     for what, count in search.counts.items():
         record_property(what, count)
     if findings:
         folder = Path(pytestconfig.getoption("findings"))
-        texts = [f"{each}\n  saved as {each.save(folder, f'{family}-{seed}', layout)}" for each in findings]
+        texts = [f"{each}\n  saved as {each.save(folder, f'{family}-{seed}', layout, beside)}" for each in findings]
         pytest.fail("\n\n".join([f"--layouts {layout} --families {family} --seeds {seed}", *texts]), pytrace=False)
 
 
@@ -31,7 +32,7 @@ def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig,
 @pytest.mark.parametrize("leader", LEADERS)
 def test_a_saved_sequence_splits_no_cluster(leader, name, pair_of, pytestconfig):
     """A recording cannot show how one make applies the log of the other."""
-    if pytestconfig.getoption("beside") != LATER:
-        pytest.skip(f"the sequences are for Consul {LATER}")
     saved = sequences.load(name)
+    if pytestconfig.getoption("beside") != saved.beside:
+        pytest.skip(f"the sequence is for Consul {saved.beside}")
     assert [str(each) for each in Search(pair_of(leader, saved.needs_acls), 0).run(saved.steps, saved.reads)] == []

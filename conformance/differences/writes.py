@@ -172,16 +172,20 @@ class Writer(StateWriter):
 
 
 def _as_of_1_10(step: Request) -> Request:
+    """The step without the additions of docs/versions.md, which 1.10.11 refuses or ignores."""
     is_entry_deletion = step.method == "DELETE" and step.path.startswith("/v1/config/")
-    return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=_earlier(step.body))
+    body = _earlier(step.body, LATER_MEMBERS | ({"ExposedPort"} if step.path == "/v1/txn" else set()))
+    return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=body)
 
 
-def _earlier(value: Any) -> Any:
+def _earlier(value: Any, members: set[str]) -> Any:
     if isinstance(value, list):
-        return [_earlier(each) for each in value]
+        return [_earlier(each, members) for each in value]
     if not isinstance(value, dict):
         return "get" if value == "get-or-empty" else value
-    later = LATER_MEMBERS | {"service-resolver": {"RequestTimeout"}, "service-defaults": {"Destination"}}.get(
+    if value.get("Protocol") == "grpc" and "Services" in value:
+        value = value | {"Services": value["Services"][:1]}
+    later = members | {"service-resolver": {"RequestTimeout"}, "service-defaults": {"Destination"}}.get(
         value.get("Kind"), set()
     )
-    return {key: _earlier(each) for key, each in value.items() if key not in later}
+    return {key: _earlier(each, members) for key, each in value.items() if key not in later}
