@@ -124,7 +124,7 @@ def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
     gateway = found.read.path.rpartition("/")[2]
     if not _bodies(steps, rf'-gateway", "Name": "{gateway}".*"Name": "\*"'):
         return False
-    rows = [*found.ours, *found.real] if found.where == "rows" else []
+    rows = [] if found.where.startswith(".") else [*(found.ours or ()), *(found.real or ())]
     covered = {row["Service"]["Name"].lower() for row in rows if row.get("FromWildcard")}
     return all(row["Service"]["Name"].lower() in covered for row in rows)
 
@@ -330,7 +330,7 @@ EXCEPTIONS = [
         "`*` covers these services under every presented version, whatever the order of writes.",
         Case(
             r"^state: catalog/gateway-services "
-            r"(rows|\.(FromWildcard|CAFile|SNI|Hosts|Service\.Name|ServiceKind|\w+Index))$",
+            r"(rows|null for .*|.* for null|\.(FromWildcard|CAFile|SNI|Hosts|Service\.Name|ServiceKind|\w+Index))$",
             holds=_is_under_a_wildcard,
         ),
         Case(
