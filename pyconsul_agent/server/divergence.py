@@ -25,6 +25,12 @@ def risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
         found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")
     if not theirs.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
         found.append(f"{who} and lacks virtual IPs, which this cluster has: upgrade or remove it")
+    wildcard = store.tables.gateway_services.first("service", WILDCARD.encode())
+    if wildcard is not None and not theirs.later_commands:
+        found.append(
+            f"{who}: there the wildcard of gateway {wildcard.gateway.name} covers every service, in the mesh or not: "
+            "name the services in its entry"
+        )
     return found
 
 

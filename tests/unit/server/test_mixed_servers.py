@@ -186,6 +186,14 @@ def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
     assert findings(state, servers=()) == ()
 
 
+def test_the_wildcard_of_an_ingress_gateway_is_named_beside_1_10():
+    state = Follower()
+    state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
+    for build, count in (((1, 10, 11), 1), ((1, 16, 4), 0)):
+        lines = findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
+        assert sum("the wildcard of gateway in covers every service" in line for line in lines) == count
+
+
 def test_the_wildcard_of_a_terminating_gateway_is_named_once_it_holds_virtual_ips():
     for features, count in (((), 0), (FEATURES, 1)):
         state = Follower(*features)
