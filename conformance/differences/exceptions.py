@@ -158,6 +158,9 @@ def _is_left_out_of_the_topology(found: Difference, steps: Steps) -> bool:
         return _bodies(steps, f'"DestinationServiceName": "{caller}"').count(f'"DestinationName": "{called}"') > 1
     if found.ours:
         return not (found.real or is_upstream or row["InstanceCount"])
+    leads_away = _bodies(steps, rf'"Redirect": \{{"Service": "{called}"[^}}]*"Datacenter"')
+    if leads_away and not is_upstream and row["Source"] == "proxy-registration":
+        return True
     return caller == called or any(
         each["Service"] == caller and each["Connect"].get("Native") for each in found.instances
     )
