@@ -8,7 +8,10 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.later_errors import reworded
 from pyconsul_agent.server.endpoints.operator import RaftOperator
-from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
+from pyconsul_agent.structs.methods import CATALOG_REGISTER, OPERATOR_RAFT_TRANSFER_LEADER, TXN_APPLY
+from pyconsul_agent.structs.requests import RegisterRequest, TxnRequest
+from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
 from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, STORED, VersionGate
 from tests.sim.single import register, send, with_agents
 from tests.sim.test_cluster import another_leader, run_example
@@ -121,3 +124,18 @@ def test_a_leader_that_lacks_our_rpc_is_asked_to_hand_over_by_grpc(monkeypatch, 
 def test_only_the_start_of_an_error_is_reworded():
     assert reworded("Bad request: Missing token ID") == "Missing token AccessorID"
     assert reworded('key "Bad request: x" is locked') == 'key "Bad request: x" is locked'
+
+
+@pytest.mark.parametrize(("version", "words"), [("1.10.11", "Connect proxy"), ("1.16.4", "connect-proxy")])
+def test_a_server_words_its_errors_itself_since_an_agent_of_consul_passes_them_on(version, words):
+    async def scenario(run):
+        client, text = run.nodes["client1"], f"Port or SocketPath must be set for a {words}"
+        proxy = NodeService(service="p", kind="connect-proxy", proxy=ConnectProxyConfig(destination_service_name="db"))
+        registration = RegisterRequest(datacenter="dc1", node="n", address="10.9.0.1", service=proxy)
+        with pytest.raises(RPCError, match=text):
+            await client.process.call(lambda: client.agent.delegate.call(CATALOG_REGISTER, registration))
+        asked = TxnRequest(datacenter="dc1", ops=(TxnOp(service=TxnServiceOp(verb="set", node="n", service=proxy)),))
+        reply = await client.process.call(lambda: client.agent.delegate.call(TXN_APPLY, asked))
+        assert text in reply.errors[0].what
+
+    with_agents(scenario, version)

@@ -251,9 +251,7 @@ class Intentions(StoreFamily):
         if known is None:
             raise RPCError(f"Cannot modify non-existent intention: '{row.id}'")
         if row.destination_name != known.destination_name:
-            is_later = self._gate.presented.later_errors  # compat: an agent of Consul passes our words on
-            what = "Destination partition/namespace/name" if is_later else "DestinationNS or DestinationName"
-            raise RPCError(f"Cannot modify {what} for an intention once it exists.")
+            raise RPCError("Cannot modify DestinationNS or DestinationName for an intention once it exists.")
         # The state keeps the time of creation that it has.
         now = self._now()
         row = _checked(replace(row, created_at=now, updated_at=now))

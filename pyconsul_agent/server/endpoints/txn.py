@@ -162,11 +162,16 @@ class Txn:
                 self._refuse_delayed(op)
             except RPCError as error:
                 shown = explained(error, who) if self._gate.presented.names_permissions else error
-                errors.append(TxnError(op_index=place, what=bounded(str(shown))))
+                errors.append(TxnError(op_index=place, what=bounded(self._worded(str(shown)))))
             else:
                 done.append(op)
                 places.append(place)
         return _Checked(done, places, tuple(errors))
+
+    def _worded(self, text: str) -> str:
+        from pyconsul_agent.wire.later_words import reworded
+
+        return reworded(text) if self._gate.presented.later_errors else text
 
     def _refuse_delayed(self, op: TxnOp) -> None:
         if op.kv is None or op.kv.verb != "lock":

@@ -11,7 +11,6 @@ from pyconsul_agent.interfaces.http.config import entry_of
 from pyconsul_agent.server.divergence import divergence
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
-from pyconsul_agent.server.endpoints.intention import Intentions
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.entries import establish_entries
 from pyconsul_agent.state import splits
@@ -19,8 +18,6 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.intention import Intention
-from pyconsul_agent.structs.intention_requests import IntentionRequest
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
 from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, VersionGate
@@ -90,18 +87,6 @@ async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(p
     resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": "Service.Meta.v = 2"}}}
     with pytest.raises(RPCError, match='Filter for subset "new" is not a valid expression'):
         await Leader(presented).write(entry_of(resolver))
-
-
-@pytest.mark.parametrize(("version", "words"), [("1.10.11", "DestinationNS or"), ("1.16.4", "Destination partition")])
-async def test_a_server_words_a_changed_destination_itself_since_agents_of_consul_pass_that_on(version, words):
-    leader, identity = Leader(), "11111111-2222-3333-4444-555555555555"
-    leader.apply(CommandType.INTENTION, {"Op": "delete-all"})
-    leader.entry("service-intentions", "db", Sources=[{"Name": "web", "Action": "allow", "LegacyID": identity}])
-    sources = {"uuid": str, "wall_ns": int, "connect_enabled": lambda: True, "gate": VersionGate(PRESENTABLE[version])}
-    endpoint = Intentions(leader.store, leader.proposer, None, default_allow=True, **sources)
-    changed = Intention(id=identity, source_name="web", destination_name="api", action="allow")
-    with pytest.raises(RPCError, match=f"Cannot modify {words}"):
-        await endpoint.apply(IntentionRequest(op="update", intention=changed), who=UNRESTRICTED)
 
 
 async def test_two_services_cannot_have_one_host_in_different_letter_case():
