@@ -47,7 +47,7 @@ from pyconsul_agent.structs.config_requests import (
     ServiceConfigRequest,
     ServiceConfigResponse,
 )
-from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
+from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry, ServiceSplitterConfigEntry
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
@@ -110,8 +110,18 @@ class ConfigEntries(StoreFamily):
             problem := self._gate.own_refusal(f"naming one service {quote(name_of(entry))} and {quote(other)}")
         ):
             raise RPCError(problem)
+        if isinstance(entry, ServiceSplitterConfigEntry) and self._gate.own_refusal(""):
+            self._require_mergeable(entry)
         logged = replace(request, entry=config_entry.for_log(entry), op=op)
         return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
+
+    def _require_mergeable(self, entry: ServiceSplitterConfigEntry) -> None:
+        """Raises RPCError for header changes at which a server of Consul would crash."""
+        from pyconsul_agent.state.nested_headers import unmergeable
+
+        if names := unmergeable(self._store.tables, entry):
+            what = f"Add or Set of headers in only one of the nested splitters {names}"
+            raise RPCError(self._gate.own_refusal(what))
 
     def _require_stored(self, entry: ConfigEntry) -> None:
         """Raises RPCError for a kind or field that a server of this datacenter cannot hold."""

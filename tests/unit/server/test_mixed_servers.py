@@ -89,6 +89,23 @@ async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(p
         await Leader(presented).write(entry_of(resolver))
 
 
+@pytest.mark.parametrize(
+    ("headers", "outer", "inner"), [("RequestHeaders", "Set", "Add"), ("ResponseHeaders", "Add", "Set")]
+)
+async def test_nested_header_changes_at_which_consul_crashes_are_refused_only_beside_it(headers, outer, inner):
+    def splitter(name, verb):
+        split = {"Weight": 100, "Service": "api", headers: {verb: {"a": "b"}}}
+        return entry_of({"Kind": "service-splitter", "Name": name, "Splits": [split]}, DEFAULT)
+
+    mixed, alone = Leader(servers=[SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]), Leader(servers=())
+    for leader in (mixed, alone):
+        for entry in (entry_of(HTTP), splitter("web", outer), splitter("api", outer)):
+            assert await leader.write(entry)
+    assert await alone.write(splitter("api", inner))
+    with pytest.raises(RPCError, match='nested splitters "web" and "api" is not supported by server c'):
+        await mixed.write(splitter("api", inner))
+
+
 async def test_two_services_cannot_have_one_host_in_different_letter_case():
     services = [{"Name": "a", "Hosts": ["shop.test"]}, {"Name": "b", "Hosts": ["Shop.test"]}]
     entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Protocol": "http", "Services": services}]}

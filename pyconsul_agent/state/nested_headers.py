@@ -1,0 +1,50 @@
+"""Nested splitters whose header changes make a server of Consul 1.16.4 panic when it applies the entry.
+
+It merges the changes of one split into those of the other, and fails if these lack the `Add` or `Set` to merge into.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.table import fold, join
+from pyconsul_agent.structs.config_kinds import SERVICE_SPLITTER
+from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
+from pyconsul_agent.structs.config_routing import ServiceSplit, ServiceSplitterConfigEntry
+
+
+def unmergeable(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
+    """Names two such splitters, were this entry written; empty if there are none."""
+    stored = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
+    splitters = {fold(each.name): each for each in (*stored, entry) if isinstance(each, ServiceSplitterConfigEntry)}
+    for splitter in splitters.values():
+        for outer in splitter.splits or ():
+            if outer.request_headers is None and outer.response_headers is None:
+                continue
+            for name, inner in _below(splitters, splitter.name, outer):
+                if _lacks(outer.request_headers, inner.request_headers) or _lacks(
+                    inner.response_headers, outer.response_headers
+                ):
+                    return f'"{splitter.name}" and "{name}"'
+    return ""
+
+
+def _below(
+    splitters: Mapping[bytes, ServiceSplitterConfigEntry], owner: str, split: ServiceSplit
+) -> Iterator[tuple[str, ServiceSplit]]:
+    """The splits that a split leads to, each with the name of its splitter."""
+    seen, waiting = {fold(owner)}, [split]
+    while waiting:
+        each = waiting.pop()
+        name = fold(each.service)
+        if not each.service_subset and name not in seen and (splitter := splitters.get(name)) is not None:
+            seen.add(name)
+            waiting += splitter.splits or ()
+            yield from ((splitter.name, inner) for inner in splitter.splits or ())
+
+
+def _lacks(base: HTTPHeaderModifiers | None, merged: HTTPHeaderModifiers | None) -> bool:
+    if base is None or merged is None or not (base.add or base.set or base.remove):
+        return False
+    return bool((merged.add and not base.add) or (merged.set and not base.set))
