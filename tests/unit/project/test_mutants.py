@@ -1,7 +1,6 @@
 """The table of mutants fits the code, and the tests notice each of them."""
 
 import os
-import random
 import resource
 import shutil
 import signal
@@ -25,6 +24,7 @@ def test_mutant_changes_one_place_of_a_program_that_still_compiles(mutant):
 
 def test_every_mutant_has_a_name_and_a_suite_of_tests():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 30
+    assert len(TRIED) == len(IN_CI)
     for mutant in MUTANTS:
         assert all((ROOT / "tests" / "unit" / f"{file}.py").exists() for file in SUITES[mutant.suite])
 
@@ -42,8 +42,15 @@ def limited() -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (PROCESSOR_S, PROCESSOR_S + 5))
 
 
-DRAWN = random.Random(1).sample(MUTANTS, 5)
-"""Those that CI tries."""
+IN_CI = (
+    "two_votes_in_a_term",
+    "lost_write_acknowledged",
+    "plain_write_frees_a_lock",
+    "row_kept_across_a_restore",
+    "term_not_persisted",
+)
+"""Their suites are quick."""
+TRIED = [mutant for mutant in MUTANTS if mutant.name in IN_CI]
 
 
 def run_suite(suite, folder, mutant=None):
@@ -68,21 +75,21 @@ def run_suite(suite, folder, mutant=None):
     return done.returncode, (done.stdout + done.stderr)[-3000:]
 
 
-def by_tier(values, drawn, name):
+def by_tier(values, tried, name):
     return [
-        pytest.param(each, id=name(each), marks=pytest.mark.heavy if each in drawn else pytest.mark.long)
+        pytest.param(each, id=name(each), marks=pytest.mark.heavy if each in tried else pytest.mark.long)
         for each in values
     ]
 
 
-@pytest.mark.parametrize("suite", by_tier(SUITES, [mutant.suite for mutant in DRAWN], str))
+@pytest.mark.parametrize("suite", by_tier(SUITES, [mutant.suite for mutant in TRIED], str))
 def test_a_suite_passes_without_a_mutant(suite, tmp_path):
     """Else its failure would prove nothing."""
     code, output = run_suite(suite, tmp_path)
     assert code == 0, output
 
 
-@pytest.mark.parametrize("mutant", by_tier(MUTANTS, DRAWN, lambda mutant: mutant.name))
+@pytest.mark.parametrize("mutant", by_tier(MUTANTS, TRIED, lambda mutant: mutant.name))
 def test_a_mutant_is_noticed(mutant, tmp_path):
     code, output = run_suite(mutant.suite, tmp_path, mutant)
     assert code in (pytest.ExitCode.TESTS_FAILED, -signal.SIGXCPU), output
