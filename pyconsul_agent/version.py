@@ -168,6 +168,11 @@ class Presented:
     """`disable_kv_key_validation` is false unless it is set."""
 
     @property
+    def is_later(self) -> bool:
+        """Whether the version string is later than the reference version."""
+        return self.version != CONSUL_VERSION
+
+    @property
     def summary(self) -> str:
         """For the log at the start."""
         additions = " with the additions of later versions" if self.is_default else ""
