@@ -328,10 +328,18 @@ async def named(site, asked, row, sick, deadline):
     while not (await site.gauges(asked)).get((kind, severity)):
         assert site.world.loop.time() < deadline, (asked, await site.findings(asked))
         await asyncio.sleep(1)
-    found = await site.findings(asked)
+
+    def fits(each):
+        return (
+            (each["Kind"], each["Severity"]) == (kind, severity)
+            and node in ("*", each["Node"])
+            and words in each["Summary"]
+        )
+
+    while not any(map(fits, found := await site.findings(asked))):  # a lack of leader is first this agent's, then all's
+        assert site.world.loop.time() < deadline, (asked, found)
+        await asyncio.sleep(1)
     code, text = await site.troubleshoot(asked)
-    fitting = [each for each in found if (each["Kind"], each["Severity"]) == (kind, severity)]
-    assert [each for each in fitting if node in ("*", each["Node"]) and words in each["Summary"]], (asked, found)
     assert f": {kind} since " in text, text
     assert "all is well" not in text
     assert code == any(each["Severity"] == "critical" for each in found), text

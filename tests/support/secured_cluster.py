@@ -72,6 +72,7 @@ class SecuredCluster:
     async def start(self):
         """Until nothing is found anywhere."""
         self.cluster.start(between_s=0.1)
+        await self.cluster.until("all run", lambda: all(node.running for node in self.nodes.values()), 30)
         leader = await self.cluster.ready()
         for name in self.nodes:
             await self.create_token(name, at=leader.name)
