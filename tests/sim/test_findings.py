@@ -125,6 +125,7 @@ async def lost_identity(site, sick):
 async def refused_service(site, sick):
     api = site.api(sick)
     secret = await api.token(rule("service", "web", "write"))
+    await asyncio.sleep(1)  # any server may be asked about the token
     await api.ok("GET /v1/agent/services", token=secret)  # the agent remembers its rights
     await api.change(secret, rule("service", "web", "read"))
     await api.ok("PUT /v1/agent/service/register", {"Name": "web"}, token=secret)
@@ -376,8 +377,10 @@ def test_lost_packets_are_named_until_they_end():
     async def scenario(site):
         network, sick, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader
         network.set_link(leader.host, sick, loss=0.4)
-        await asyncio.sleep(120)
-        assert ("packet-loss", "c1") in [(each["Kind"], each["Node"]) for each in await site.findings(leader.name)]
+        deadline = site.world.loop.time() + 120
+        while ("packet-loss", "c1") not in [(each["Kind"], each["Node"]) for each in await site.findings(leader.name)]:
+            assert site.world.loop.time() < deadline  # at some moments it is called silent instead
+            await asyncio.sleep(3)
         network.set_link(leader.host, sick, loss=0.0)
         await site.until_well(within_s=130)
 
@@ -392,7 +395,10 @@ def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
         sick.host.disk.wipe()
         site.certify(sick.name)
         sick.flags = sick.flags | {"bootstrap_expect": 1}
+        site.world.network.partition([[sick.host], [node.host for node in site.nodes.values() if node is not sick]])
         await site.restart(sick.name)
+        await site.cluster.until("it leads", lambda: sick.is_leader, 30)  # if the leader is heard first, it follows
+        site.world.network.heal()
         await asyncio.sleep(NAMED_WITHIN_S)
         for name in site.nodes:
             found = await site.findings(name)
