@@ -40,6 +40,7 @@ class OwnTokens:
         """Both by the names of the table above."""
         self._configured = dict(configured or {})
         self._given = dict(given or {})
+        self._provided: dict[str, str] = {}
         self.generated_recovery = ""
         """That of `recovery.token`, good beside the configured one."""
         self._watchers: list[Callable[[], None]] = []
@@ -50,7 +51,7 @@ class OwnTokens:
         return f"OwnTokens({', '.join(kind for kind in KINDS if self._secret(kind))})"  # never the secrets
 
     def _secret(self, kind: str) -> str:
-        return self._given.get(kind, self._configured.get(kind, ""))
+        return self._given.get(kind, self._configured.get(kind) or self._provided.get(kind, ""))
 
     @property
     def agent(self) -> str:
@@ -100,6 +101,10 @@ class OwnTokens:
     def give(self, kind: str, secret: str) -> None:
         """Use another secret from now on."""
         self._change(lambda: self._given.update({kind: secret}))
+
+    def provide(self, secrets: Mapping[str, str]) -> None:
+        """Those of enrollment, which count where nothing is configured."""
+        self._change(lambda: self._provided.update(secrets))
 
     def configure(self, configured: Mapping[str, str], *, keep_given: bool) -> None:
         """What the configuration says has been read again; with `keep_given` it counts for what was not given."""

@@ -42,7 +42,7 @@ class Inspection:
 
     def _warned_s(self, certificate: Certificate) -> float:
         if certificate is self._read.get(self._tls.now.issued_certificate):
-            return OVERDUE_SHARE * (certificate.ends - certificate.begins)
+            return OVERDUE_SHARE * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
         return WARNED_DAYS * DAY_S
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
@@ -89,7 +89,8 @@ class Inspection:
     def _lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
         materials = {each.chain[0]: each for each in (now.https_material, now.rpc_material) if each.chain}
         for own, der in zip(self._certificates(), now.certificates, strict=True):
-            name = "of auto_encrypt" if der == now.issued_certificate else materials[der].settings.cert_file
+            issuer = "of enrollment" if now.issued_lifetime_s else "of auto_encrypt"
+            name = issuer if der == now.issued_certificate else materials[der].settings.cert_file
             yield Lifetime("certificate", f"Its certificate {name}", own.begins, own.ends, self._warned_s(own))
         for material in (now.rpc_material, now.https_material):
             for each in _signers(material):

@@ -84,6 +84,11 @@ class Agent:
         self.node_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
         self._own_tokens = parts.make_own_tokens(options, env, self._log)
+        self._enrollment = None
+        if options.enrolled is not None:
+            from pyconsul_agent.app.enrollment import Enrollment
+
+            self._enrollment = Enrollment(options, env, self._log, self._own_tokens, self._take_certificate)
         self._metrics = Metrics(
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
@@ -100,6 +105,7 @@ class Agent:
             self._own_tokens,
             node_id=self.node_id,
             fatal=self._fatal,
+            enrollment=self._enrollment,
         )
         self._certificates = OwnCertificates(
             self._tls,
@@ -200,6 +206,8 @@ class Agent:
         if options.auto_encrypt.tls:
             await self._encrypt()
         await self.delegate.start()
+        if self._enrollment is not None:
+            self._enrollment.start(self._tasks, self.delegate.lan, self._joins.find, self._fatal)
         self._tasks.start(self._stop_if_copy(), "twin watch")
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)
@@ -254,7 +262,7 @@ class Agent:
 
     def _contexts(self, options: Options) -> Contexts:
         """Of the files as they are now. Raises ConfigError."""
-        is_issued = options.auto_encrypt.tls
+        is_issued = options.auto_encrypt.tls or options.enrolled is not None
         return load_contexts(
             self._env.files,
             *tls_settings(options),

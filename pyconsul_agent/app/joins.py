@@ -26,7 +26,7 @@ class Joins:
         self._node = node
         self._random = env.random
         self._log = log
-        self.find = _finder(options, env, log)
+        self.find = finder(options, env, log)
         self.lan = LastJoin(self._finding(node.join_lan))
 
     def _finding(self, join: Join) -> Join:
@@ -84,7 +84,8 @@ async def _as_given(addresses: Sequence[str]) -> Sequence[str]:
     return addresses
 
 
-def _finder(options: Options, env: Env, log: Log) -> Find:
+def finder(options: Options, env: Env, log: Log) -> Find:
+    """What asks the clouds that the options name. Raises ConfigError."""
     for warning in cloud_warnings(options):
         log.warn(warning)
     configured = (*options.retry_join, *options.retry_join_wan)

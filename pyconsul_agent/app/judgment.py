@@ -73,7 +73,8 @@ def _of_certificates(options: Options, env: Env) -> list[str]:
     grpc = grpc_tls_settings(options)
     if problems := unreadable(env.files, rpc, https, grpc):
         return [f"{problem}: {NO_START}" for problem in problems]
-    contexts = load_contexts(env.files, rpc, https, is_issued=options.auto_encrypt.tls, grpc=grpc)
+    is_issued = options.auto_encrypt.tls or options.enrolled is not None
+    contexts = load_contexts(env.files, rpc, https, is_issued=is_issued, grpc=grpc)
     if not contexts.certificates:
         return []
     tls = AgentTLS(contexts, domain=options.domain)

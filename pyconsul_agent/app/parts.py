@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Protocol
 from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -68,10 +69,23 @@ if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
     from pyconsul_agent.interfaces.ipc.server import IPCServer
     from pyconsul_agent.runtime.raft.storage import RaftStorage
-    from pyconsul_agent.server.node import ServerNode
+    from pyconsul_agent.server.node import MakeEnrolling, ServerNode
+    from pyconsul_agent.swim.keyring import Keyring
 
     StorageFactory = Callable[[Options], RaftStorage]
     Node = ServerNode | ClientNode
+
+
+class Enrollment(Protocol):
+    """What the cluster side needs of `app.enrollment.Enrollment`."""
+
+    is_founding: bool
+
+    @property
+    def keyring(self) -> Keyring: ...
+
+    @property
+    def service(self) -> MakeEnrolling: ...
 
 
 def make_node(
@@ -86,14 +100,18 @@ def make_node(
     *,
     node_id: str,
     fatal: Callable[[BaseException], None],
+    enrollment: Enrollment | None = None,
 ) -> Node:
     """The cluster side: a server or a client. `fatal` is told why a server cannot go on."""
     if options.server:
         from pyconsul_agent.server.node import ServerNode
 
         providers = Providers(lambda trust: make_client(env, trust))
+        config = server_config(options, node_id)
+        if enrollment is not None:
+            config = replace(config, keyring=enrollment.keyring, keyring_dir="", bootstrap=enrollment.is_founding)
         return ServerNode(
-            server_config(options, node_id),
+            config,
             env,
             storage(options),
             log.named("server"),
@@ -104,9 +122,11 @@ def make_node(
             tokens=tokens,
             web=providers,
             http=providers.request,
+            enrolling=None if enrollment is None else enrollment.service,
         )
+    of_client = client_config(options, node_id)
     return ClientNode(
-        client_config(options, node_id),
+        of_client if enrollment is None else replace(of_client, keyring=enrollment.keyring, keyring_dir=""),
         env,
         log.named("client"),
         listeners,

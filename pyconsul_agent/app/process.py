@@ -128,6 +128,8 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         tell_address(options, env.environ)
         _warnings(options, log, env.clock.wall_ns())
         judge(options, env.environ)
+        if options.enrolled is not None and not await _enroll(options, env, signals, logs):
+            return stopped
         with locating(options.origins):
             agent = Agent(options, env, logs, storage(env, logs, scratch), reread=reread)
         if logs.format == "classic":
@@ -216,7 +218,19 @@ def _warnings(options: Options, log: Any, wall_ns: int) -> None:
     for text in (*options.warnings, *without_effect(options)):
         log.warn(text)
     if not options.acl.enabled:
-        log.info("ACLs are off: whoever reaches this agent's ports may read and change all keys, services and members")
+        log.info(
+            "ACLs are off: whoever reaches this agent's ports may read and change all keys, services and members. "
+            "`agent -init` founds a secured cluster"
+        )
+
+
+async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs: LogStream) -> bool:
+    """Found a cluster or join one, at the first start. False when a signal cut it short."""
+    from pyconsul_agent.app.first_start import enroll
+
+    if options.enrolled is not None and options.enrolled.join_token:
+        logs.release()  # it may take long, and the log says why
+    return await _first(_ending(signals), enroll(options, env, logs.logger())) is None
 
 
 async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> bool:

@@ -101,6 +101,7 @@ def routes(
         Intentions(delegate, defaults),
         VirtualIPs(delegate, defaults),
         *_acls(options, delegate, defaults, token_file),
+        *_enrollment(options, delegate, defaults),
     )
     absent = () if defaults.presented.operator_usage else (USAGE,)
     return [route for family in families for route in family.routes() if route.pattern not in absent]
@@ -125,3 +126,11 @@ def _acls(
     from pyconsul_agent.interfaces.http.acl.families import families
 
     return families(delegate, defaults, token_file)
+
+
+def _enrollment(options: Options, delegate: ServerNode | ClientNode, defaults: Defaults) -> Sequence[Family]:
+    if options.enrolled is None:
+        return ()
+    from pyconsul_agent.interfaces.http.enrollment import EnrollmentEndpoints
+
+    return (EnrollmentEndpoints(delegate, defaults),)

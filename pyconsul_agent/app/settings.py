@@ -71,6 +71,7 @@ def _serf(options: Options, pool: str) -> SerfConfig:
         reconnect_timeout_s=reconnect or base.reconnect_timeout_s,
         rejoin_after_leave=options.rejoin_after_leave,
         allowed_networks=networks or None,
+        answers_key_queries=options.enrolled is None,
     )
 
 
@@ -220,7 +221,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         rpc_handshake_timeout_s=options.limits.rpc_handshake_timeout,
         rpc_connections_per_client=options.limits.rpc_max_conns_per_client,
         enable_streaming=options.rpc.enable_streaming,
-        has_ca=bool(options.tls.internal_rpc.ca_file or options.tls.internal_rpc.ca_path),
+        has_ca=bool(options.tls.internal_rpc.ca_file or options.tls.internal_rpc.ca_path or options.enrolled),
         external_checks=options.external_checks.enabled,
         session_ttl_min_s=options.session_ttl_min or SESSION_TTL_MIN_S,
         primary_datacenter=options.primary_datacenter,

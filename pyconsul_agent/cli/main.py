@@ -88,6 +88,8 @@ COMMANDS: dict[str, Entry] = {
     "catalog datacenters": Entry("Lists all known datacenters", "catalog:DATACENTERS"),
     "catalog nodes": Entry("Lists all nodes in the given datacenter", "catalog:NODES"),
     "catalog services": Entry("Lists all registered services in a datacenter", "catalog:SERVICES"),
+    "cluster": Entry("Manages an enrolled cluster", group_usage=_SUB, help="For a cluster founded with `agent -init`."),
+    "cluster token": Entry("Makes, lists and revokes join tokens", "cluster:TOKEN"),
     "config": Entry("Interact with central configurations", group_usage=_SUB, help="Central configuration entries."),
     "config delete": Entry("Deletes a central configuration entry", "config_entries:DELETE"),
     "config explain": Entry("Describes a key of the agent's configuration files", "config_explain:EXPLAIN"),

@@ -23,8 +23,8 @@ DATA_DIR = Flag(
 )
 
 
-def clients(context: Context, problems: list[str]) -> Iterator[API]:
-    """The clients to try in turn; `problems` gets why a file is of no use. Raises SetupError.
+def clients(context: Context, problems: list[str], name: str = NAME) -> Iterator[API]:
+    """The clients to try in turn, with the token in the file `name`; `problems` gets why a file is of no use. Raises SetupError.
 
     A token that nobody named is never sent to another machine.
     """
@@ -32,7 +32,7 @@ def clients(context: Context, problems: list[str]) -> Iterator[API]:
     is_given = bool(context.text("token") or context.text("token-file"))
     guessed = DEFAULT_FOLDERS if not api.connection.token and _is_local(api) else ()
     for folder in () if is_given else (named,) if named else guessed:
-        path = Path(folder, NAME)
+        path = Path(folder, name)
         try:
             secret = path.read_text("ascii", "replace").strip()
         except OSError as error:

@@ -27,6 +27,9 @@ Raw = Mapping[str, Any]
 EMPTY: Mapping[str, Any] = MappingProxyType({})
 DAY_S = 86400.0
 HOUR_S = 3600.0
+IDENTITY_FILE = "enrollment.json"
+"""In the data directory of an enrolled agent."""
+JOIN_TOKEN_VARIABLE = "PYCONSUL_JOIN_TOKEN"  # noqa: S105  (a name)
 
 
 class Declared(TypedDict, total=False):
@@ -443,6 +446,21 @@ class History:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EnrollmentOptions:
+    """`enrollment`: what the servers of an enrolled cluster sign."""
+
+    certificate_ttl: float = duration(168 * HOUR_S)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Enrolled:
+    """An agent that is enrolled, or is about to be: with `join_token`, or without one by founding a cluster."""
+
+    role: str
+    join_token: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UnixSockets:
     """Ownership and mode (octal text) of unix sockets."""
 
@@ -550,6 +568,8 @@ class Options:
     tls_cipher_suites: str = text()
     tls_prefer_server_cipher_suites: bool = flag(debug="TLSPreferServerCipherSuites")
     auto_encrypt: AutoEncrypt = section(AutoEncrypt())
+    enrollment: EnrollmentOptions = section(EnrollmentOptions())
+    enrolled: Enrolled | None = derived(None)
     connect: Connect = section(Connect())
     default_intention_policy: str = text()
     default_query_time: float = duration(300.0, debug="DefaultQueryTime")

@@ -1,6 +1,6 @@
 """Where configuration comes from: defaults, -dev, files and folders, flags, environment; and in which order.
 
-Later wins: -dev defaults; list-valued flags; -config-file and -config-dir in the order of the command line;
+Later wins: the defaults of enrollment; -dev defaults; list-valued flags; -config-file and -config-dir in the order of the command line;
 the environment; other flags; `-hcl` fragments. Reads files through `env.base.Files`; parses no command line (that
 is `cli.flags`).
 """
@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul_agent.config.build import build, check
 from pyconsul_agent.config.merge import merge
-from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Options
 from pyconsul_agent.config.origins import Origins, locating
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
@@ -79,6 +79,9 @@ class Sources:
     dev_mode: bool = False
     environ: Mapping[str, str] = field(default_factory=dict)
     warnings: Sequence[str] = ()
+    init: bool = False
+    join_token: str | None = field(default=None, repr=False)
+    join_token_file: str | None = None
 
 
 def load(sources: Sources, files: Files) -> Options:
@@ -105,7 +108,30 @@ def load(sources: Sources, files: Files) -> Options:
     origins = Origins(tuple(read))
     with locating(origins):
         options = build(_merged(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
+        if _enrolls(sources, options.data_dir, files):
+            options = _as_enrolled(options, parts, sources, files)
     return replace(options, origins=origins)
+
+
+def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
+    if sources.init or sources.join_token is not None or sources.join_token_file is not None:
+        return True
+    if sources.environ.get(JOIN_TOKEN_VARIABLE) or sources.environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE"):
+        return True
+    return bool(data_dir) and files.exists(f"{data_dir}/{IDENTITY_FILE}")
+
+
+def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files) -> Options:
+    """The options once more, on the defaults of the machine's role."""
+    from pyconsul_agent.config.enrolled import defaults, enrolled, refuse_conflicts
+
+    found = enrolled(
+        plain.data_dir, files, sources.environ,
+        init=sources.init, token=sources.join_token, token_file=sources.join_token_file,
+    )  # fmt: skip
+    options = build(merge([defaults(found.role), *parts]), warnings=plain.warnings, dev_mode=plain.dev_mode)
+    refuse_conflicts(options, found.role)
+    return replace(options, enrolled=found)
 
 
 def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:

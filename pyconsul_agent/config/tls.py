@@ -51,7 +51,7 @@ def settled(options: Options) -> Options:
         if not (rpc.cert_file and rpc.key_file):
             raise ConfigError("auto_encrypt.allow_tls needs cert_file and key_file: agents ask over TLS")
         options = replace(options, connect=replace(options.connect, enabled=True))
-    for port in (rpc, https):
+    for port in (https,) if options.enrolled else (rpc, https):
         _judge_authorities(port)
     tls = TLS(
         defaults=_judged(defaults),

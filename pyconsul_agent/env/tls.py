@@ -133,6 +133,8 @@ class Issued:
     verify_server_hostname: bool
     mesh_authorities: list[bytes] = field(default_factory=list)
     """Connect's. They sign any name for whoever has a service, so they vouch neither for servers nor for callers."""
+    lifetime_s: float = 0.0
+    """Of a certificate of enrollment, whose dates do not tell it."""
 
     def shown_by(self, material: Material) -> Material:
         """`material` with this certificate."""
@@ -184,6 +186,7 @@ class Contexts:
     https_certificate: bytes = b""
     issued_certificate: bytes = b""
     """That of `auto_encrypt`, which the agent renews itself."""
+    issued_lifetime_s: float = 0.0
 
     @property
     def certificates(self) -> tuple[bytes, ...]:
@@ -268,6 +271,7 @@ def load_contexts(
         rpc_certificate=for_rpc.chain[0] if for_rpc.chain else b"",
         https_certificate=for_https.chain[0] if for_https.chain else b"",
         issued_certificate=issued.chain[0] if issued else b"",
+        issued_lifetime_s=issued.lifetime_s if issued else 0.0,
     )
 
 

@@ -50,5 +50,7 @@ class SerfConfig:
     """Gathering of member events and of user events; 0, as in Consul: each is told at once."""
     resolve_name_conflicts: bool = False
     """Ask the pool who owns our name when another claims it, and give up if most say the other. Off in Consul."""
+    answers_key_queries: bool = True
+    """Off with enrollment: the list of keys would tell a new one to whoever holds the old."""
     allowed_networks: tuple[str, ...] | None = None
     """CIDRs that members may be in; None: any address."""

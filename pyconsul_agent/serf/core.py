@@ -100,6 +100,7 @@ class Serf:
         ask_owner = self._ask_owner if config.resolve_name_conflicts else None
         self._names = NameConflicts(name, ask_owner, emit)
         self._queries = QueryDesk(name, self._table, rng, self._names.told)
+        self._queries.answers_key_queries = config.answers_key_queries
         self._coalescer = Coalescer(
             config.coalesce_period_s,
             config.quiescent_period_s,

@@ -19,6 +19,7 @@ KEY_PREFIX = "_serf_"
 
 NO_KEYRING = "No keyring to modify (encryption not enabled)"
 EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
+MANAGED = "Enrollment manages the gossip keys: use `cluster rotate gossip`"
 
 _CHANGES: Mapping[str, Callable[[Keyring, bytes], Keyring]] = {
     KEY_PREFIX + INSTALL: Keyring.add,

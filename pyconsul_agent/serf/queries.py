@@ -40,6 +40,7 @@ from pyconsul_agent.wire.serf import (
     QUERY_FLAG_NO_BROADCAST,
     ConflictResponse,
     Filter,
+    KeyResponse,
     NodeFilter,
     Query,
     QueryResponse,
@@ -164,6 +165,7 @@ class QueryDesk:
         self._asked: dict[int, _Asked] = {}
         self.keyring: Keyring | None = None
         """What the key queries work on."""
+        self.answers_key_queries = True
 
     @property
     def clock(self) -> LamportClock:
@@ -222,6 +224,9 @@ class QueryDesk:
             self._warn("failed to respond to a conflict query", error=str(error))
 
     def _answer_key_query(self, query: Query) -> None:
+        if not self.answers_key_queries:
+            self._answer(query, encode(KeyResponse(message=keys.MANAGED)))
+            return
         response, keyring = keys.carry_out(query.name, query.payload or b"", self.keyring)
         if keyring is not None and keyring is not self.keyring:
             self.keyring = keyring

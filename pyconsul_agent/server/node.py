@@ -18,7 +18,7 @@ from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
-from pyconsul_agent.runtime.rpc.requests import RPCLimits
+from pyconsul_agent.runtime.rpc.requests import RPCLimits, RPCService
 from pyconsul_agent.runtime.rpc.server import RPCServer
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
@@ -45,7 +45,7 @@ from pyconsul_agent.server.methods import offered
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
-from pyconsul_agent.server.seams import HTTPCall
+from pyconsul_agent.server.seams import Enrolling, HTTPCall, Remote
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
 from pyconsul_agent.structs.methods import Method
@@ -54,6 +54,8 @@ from pyconsul_agent.telemetry.instruments import Instruments
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
+MakeEnrolling = Callable[[Core, Remote, Callable[[], bool]], Enrolling]
+"""Its last argument tells whether this server leads and is ready."""
 
 
 class ServerNode(ServerDelegate):
@@ -73,6 +75,7 @@ class ServerNode(ServerDelegate):
         tokens: OwnTokens | None = None,
         web: Web | None = None,
         http: HTTPCall | None = None,
+        enrolling: MakeEnrolling | None = None,
     ) -> None:
         core = make_core(
             config, env, storage, log, meters or Instruments(), tls or AgentTLS(), fatal, tokens or OwnTokens()
@@ -96,7 +99,12 @@ class ServerNode(ServerDelegate):
             core, consistency, timers, lambda: autopilot.standings, forwarder, remote,
             lambda name: self._leader.introduce(name), access, http,
         )  # fmt: skip
-        self._leader: LeaderLoop = make_leader_loop(core, autopilot, timers, methods, access, self._leader_wait.news)
+        self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
+        if self._enrolling is not None:
+            methods.endpoints.extend(self._enrolling.endpoints())
+        self._leader: LeaderLoop = make_leader_loop(
+            core, autopilot, timers, methods, access, self._leader_wait.news, self._enrolling
+        )
         dispatcher: Dispatcher = Dispatcher(
             metered(methods.endpoints, core.meters.rpc, env.clock), consistency, forwarder, self._leader_wait,
             guard=access.guard, abroad=access.abroad, admit_large=access.admit_large,
@@ -165,6 +173,7 @@ class ServerNode(ServerDelegate):
         if config.auto_encrypt:
             certificates = AgentCertificates(self._service.call, core.tls, config.datacenter)
             core.tls.admit(lambda: [root.root_cert for root in core.store.tables.ca_roots.scan()])
+        anonymous: RPCService = AnonymousService(connect_enabled=config.connect_enabled, certificates=certificates)
         rpc = RPCServer(
             env.net, env.clock, log.named("rpc"), self._service,
             plain=self.rows.serve if has_shortcuts(env.environ) else None,
@@ -176,7 +185,7 @@ class ServerNode(ServerDelegate):
                 connections_per_client_max=config.rpc_connections_per_client,
             ),
             accepted=core.meters.rpc.accepted.add, tls=core.tls, datacenter=config.datacenter,
-            anonymous=AnonymousService(connect_enabled=config.connect_enabled, certificates=certificates),
+            anonymous=anonymous if self._enrolling is None else self._enrolling.anonymous(anonymous),
         )  # fmt: skip
         return streaming, rpc
 

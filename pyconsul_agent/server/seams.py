@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
@@ -131,3 +132,19 @@ class HTTPCall(Protocol):
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
     ) -> tuple[int, bytes]:
         """Status and body. Raises NetError."""
+
+
+class Enrolling(Protocol):
+    """What enrollment adds to a server."""
+
+    def endpoints(self) -> list[Endpoint]:
+        """Its methods."""
+
+    def anonymous(self, others: RPCService) -> RPCService:
+        """What answers callers without a certificate, in front of `others`."""
+
+    async def establish(self) -> None:
+        """What a new leader writes before it answers."""
+
+    async def lead(self) -> None:
+        """The leader's duty, until cancelled."""

@@ -64,6 +64,9 @@ class Node:
         self.flags = dict(flags)
         self.agent: Agent | None = None
         """Of the present life, once it is made."""
+        self.init = False
+        self.join_token: str | None = None
+        """`-init` and `-join-token`, from the next start on."""
         self.left = False
         self.exit_codes: list[int] = []
         self.started = False
@@ -95,6 +98,10 @@ class Node:
         logs = self._logs(options, env)
         agent: Agent | None = None
         try:
+            if options.enrolled is not None:
+                from pyconsul_agent.app.first_start import enroll
+
+                await enroll(options, env, logs.logger())
             agent = self.agent = Agent(options, env, logs, lambda _: self._storage(env), reread=read)
             self._watch(agent)
             await agent.start()
@@ -112,7 +119,7 @@ class Node:
             await env.blocking.close()
 
     def _sources(self) -> Sources:
-        return Sources(flags=self.flags)
+        return Sources(flags=self.flags, init=self.init, join_token=self.join_token)
 
     async def _leave_in_time(self, agent: Agent, stop: asyncio.Event) -> None:
         """As `app.process` does it: the time limit or another signal cuts the leave short, an error ends it."""

@@ -103,6 +103,10 @@ FLAGS = (
     Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
     Flag("dev", "bool", "Run a server of its own in memory, for development."),
     Flag("hcl", "strings", "Fragment of configuration. May be given several times."),
+    Flag("init", "bool", "At the first start, found a cluster with TLS, ACLs and gossip encryption."),
+    Flag("join-token", "string", "At the first start, enroll with this token of `cluster token`, through -retry-join. "
+         "Also from PYCONSUL_JOIN_TOKEN."),
+    Flag("join-token-file", "string", "File that holds the join token. Also from PYCONSUL_JOIN_TOKEN_FILE."),
     Flag("dc", "string", "", hidden=True, store="datacenter"),
     Flag("atlas-join", "bool", "", hidden=True),
     *(Flag(name, "string", "", hidden=True) for name in GONE),
@@ -139,6 +143,9 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
         dev_mode=given.get("dev") is True,
         environ=environ,
         warnings=warnings,
+        init=given.get("init") is True,
+        join_token=str(given["join-token"]) if "join-token" in given else None,
+        join_token_file=str(given["join-token-file"]) if "join-token-file" in given else None,
     )
 
 

@@ -101,6 +101,11 @@ class LanMember:
         )  # fmt: skip
         self._search = ServerSearch(lan, env, log.named("search"), options, is_settled)
 
+    @property
+    def lan(self) -> GossipPool:
+        """The pool, for enrollment, which sets its keys and a tag."""
+        return self._lan
+
     def lan_members(self) -> Sequence[Member]:
         return self._lan.members()
 

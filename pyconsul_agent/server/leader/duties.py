@@ -22,7 +22,7 @@ from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.methods import Offered
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.seams import Enrolling, Proposer
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -61,6 +61,7 @@ def make_leader_loop(
     methods: Offered,
     access: AccessControl,
     on_ready: Callable[[], None],
+    enrolling: Enrolling | None = None,
 ) -> LeaderLoop:
     """`on_ready` hears when a new leader may answer reads."""
     config, store, raft, log = core.config, core.store, core.raft, core.log
@@ -87,6 +88,7 @@ def make_leader_loop(
         establish=(
             features.establish,
             *access.establish,
+            *([enrolling.establish] if enrolling else []),
             *Establishment(store, raft, config, log, servers, connect.is_on).steps(),
             connect.establish,
         ),
@@ -98,6 +100,7 @@ def make_leader_loop(
             ("tombstones", TombstoneReaper(store, raft, now, log, meter).run),
             ("coordinates", methods.coordinates.run),
             *access.duties,
+            *([("enrollment", enrolling.lead)] if enrolling else []),
             *([("replication of config entries", methods.replication.run)] if methods.replication else []),
             ("connect CA", connect.run),
             ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),

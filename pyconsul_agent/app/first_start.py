@@ -1,0 +1,103 @@
+"""The first start of an agent with `-init` or a join token: it ends with `enrollment.json`, before the agent is made."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import aclosing
+
+from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.app.joins import finder
+from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConfigError, ConsulError, reason_of
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.runtime.enrollment import certificates, grants
+from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
+from pyconsul_agent.runtime.enrollment.holdings import own_key, write_identity
+from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
+from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
+
+
+async def enroll(options: Options, env: Env, log: Log) -> None:
+    """Found a cluster or join one, unless that is done. Raises ConfigError with the cause and the cure."""
+    path = f"{options.data_dir}/{IDENTITY_FILE}"
+    if options.enrolled is None or env.files.exists(path):
+        return
+    token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
+    if not NODE_NAME.fullmatch(options.node_name):
+        raise ConfigError("an enrolled node's name has up to 128 letters, digits, dots, - and _: choose one with -node")
+    if token is not None and not (options.retry_join or options.start_join):
+        raise ConfigError("a join token needs -retry-join with the address of a server")
+    unlock = lock_data_dir(env.files, options.data_dir)
+    try:
+        key = own_key(env.files, options.data_dir, make=True)
+        identity = _founded(options, env, key) if token is None else await _joined(options, env, log, key, token)
+        try:
+            write_identity(env.files, path, identity)
+        except OSError as error:
+            raise ConfigError(f"cannot store the enrollment: {reason_of(error)}; mend that and start again") from None
+    finally:
+        unlock()
+    if token is None:
+        log.info("Founded a cluster with TLS, ACLs and gossip encryption. `cluster token` prints a join token")
+    else:
+        log.info("Enrolled", role=identity.grant.role)
+
+
+def exchange_of(options: Options, env: Env, key: issuing.Key) -> Exchange:
+    """How this machine asks a server."""
+    return Exchange(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
+
+
+def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
+    now, public = env.clock.wall_ns() // 10**9, key.public_key()
+    trust = grants.first_trust(
+        options.datacenter, options.domain.strip("."), certificates.fingerprint(public), now, env.token_bytes
+    )
+    grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
+    return Identity(name=options.node_name, grant=grant, founding=True)
+
+
+async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
+    """Ask as `retry_join` says, until a server answers, or all that are named are unfit."""
+    joins = (*options.retry_join, *options.start_join)
+    seeds = Seeds(joins, options.ports.server, env.resolver, finder(options, env, log))
+    exchange = exchange_of(options, env, key)
+    for attempt in itertools.count(1):
+        failures: dict[str, ConsulError] = {}
+        if (identity := await _attempt(options.node_name, token, exchange, seeds, failures)) is not None:
+            return identity
+        causes = "; ".join(f"{server}: {error}" for server, error in failures.items()) or "no server was found"
+        is_hopeless = failures and all(isinstance(error, Unfit) for error in failures.values())
+        if is_hopeless or attempt > options.retry_max > 0:
+            break
+        log.warn("Cannot enroll yet, trying again", error=causes)
+        await sleep(options.retry_interval)
+    raise ConfigError(f"cannot enroll at {causes}")
+
+
+async def _attempt(
+    name: str, token: JoinToken, exchange: Exchange, seeds: Seeds, failures: dict[str, ConsulError]
+) -> Identity | None:
+    request = GrantRequest(name=name, secret=token.secret)
+    async with aclosing(seeds.addresses(failures.__setitem__)) as addresses:
+        async for host, port in addresses:
+            try:
+                reply = await exchange.ask(host, port, request, authorities=[token.authority], wrong_clock=_refuse)
+            except ConsulError as error:
+                failures[endpoint(host, port)] = error
+                continue
+            if reply.grant is None:
+                raise ConfigError(f"cannot enroll: {reply.refusal}")
+            if reply.grant.role != token.role:
+                raise ConfigError(f"cannot enroll as a {token.role}: the cluster knows this machine as the other role")
+            return Identity(name=name, grant=reply.grant, servers=(endpoint(host, port),))
+    return None
+
+
+def _refuse(cause: str) -> None:
+    raise Unfit(cause)

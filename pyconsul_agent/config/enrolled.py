@@ -1,0 +1,117 @@
+"""The options of an enrolled agent: its role, its defaults, and what cannot be combined with them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Enrolled, Options
+from pyconsul_agent.env.base import Files
+from pyconsul_agent.errors import ConfigError, DecodeError, reason_of
+from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.join_token import parse_join_token
+
+CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
+TOKEN_FILE_BYTES_MAX = 4096
+IDENTITY_BYTES_MAX = 4 * 1024 * 1024
+OTHER_DATA = ("raft", "serf")
+"""What any agent leaves in its data directory."""
+
+
+def defaults(role: str) -> Mapping[str, Any]:
+    """Below all files and flags."""
+    return {
+        "server": role == SERVER,
+        "acl": {"enabled": True, "default_policy": "deny"},
+        "tls": {
+            "internal_rpc": {"verify_incoming": True, "verify_server_hostname": True},
+            "grpc": {"use_auto_cert": True},
+        },
+        "connect": {"enabled": True},
+        "ports": {"grpc": 8502, "serf_wan": -1},
+        "performance": {"raft_multiplier": 1},
+        "retry_interval": "5s",
+    }
+
+
+def stored_identity(files: Files, data_dir: str) -> Identity | None:
+    """`enrollment.json`, if there is one. Raises ConfigError."""
+    path = f"{data_dir}/{IDENTITY_FILE}"
+    try:
+        identity = decode(Identity, parse(files.read(path, bytes_max=IDENTITY_BYTES_MAX)))
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"cannot read {reason_of(error)}") from None
+    except (ValueError, DecodeError):  # the reason could quote a secret
+        identity = Identity()
+    trust = identity.grant.trust
+    if identity.grant.role not in (SERVER, CLIENT) or not (trust.authorities and trust.gossip_keys):
+        raise ConfigError(f"{path} is damaged: run `cluster remove` for this node, empty {data_dir} and enroll again")
+    return identity
+
+
+def enrolled(
+    data_dir: str, files: Files, environ: Mapping[str, str], *, init: bool, token: str | None, token_file: str | None
+) -> Enrolled:
+    """What the data directory says, and at the first start the flags and the environment. Raises ConfigError."""
+    if not data_dir:
+        raise ConfigError("-init and -join-token need -data-dir: the machine's key is kept there")
+    if (identity := stored_identity(files, data_dir)) is not None:
+        if init and identity.grant.role != SERVER:
+            raise ConfigError(f"-init: {data_dir} is that of an enrolled client; leave the flag out")
+        return Enrolled(role=identity.grant.role)
+    if any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
+        flag = "-init" if init else "-join-token"
+        raise ConfigError(f"{flag}: {data_dir} has data of a cluster without enrollment; use an empty data directory")
+    text = _token_text(files, environ, token, token_file)
+    if init:
+        if text is not None:
+            raise ConfigError("-init founds a cluster and a join token joins one: give only one of them")
+        return Enrolled(role=SERVER)
+    try:
+        return Enrolled(role=parse_join_token(text or "").role, join_token=text or "")
+    except DecodeError as error:
+        reason = error.reason if text and text.strip() else "it is empty"
+        raise ConfigError(f"the join token is not valid, {reason}: copy all that `cluster token` prints") from None
+
+
+def _token_text(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
+    """Flags win over variables."""
+    if token is None and path is None:
+        token, path = environ.get(JOIN_TOKEN_VARIABLE) or None, environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE") or None
+    if path is None:
+        return token
+    if token is not None:
+        raise ConfigError("a join token and a file with one are given: give only one of them")
+    if path.lstrip().startswith("PYC1-"):
+        raise ConfigError("a join token is given in place of the name of its file: use -join-token")
+    try:
+        return files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX).decode("utf-8-sig", "replace")
+    except OSError as error:
+        raise ConfigError(f"cannot read the join token: open {reason_of(error)}") from None
+
+
+def refuse_conflicts(options: Options, role: str) -> None:
+    """Raises ConfigError for options, not yet validated, that enrollment cannot honor."""
+    if options.server != (role == SERVER):
+        raise ConfigError(f"this machine is enrolled as a {role}, as its join token says: leave `server` out")
+    if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:
+        raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
+    rpc = (options, options.tls.defaults, options.tls.internal_rpc)
+    taken = {
+        "-dev": options.dev_mode,
+        "bootstrap": options.bootstrap,
+        "bootstrap_expect": options.bootstrap_expect,
+        "encrypt": options.encrypt,
+        "auto_encrypt": options.auto_encrypt.tls or options.auto_encrypt.allow_tls,
+        "a certificate or CA outside of tls.https and tls.grpc": any(
+            each.cert_file or each.ca_file or each.ca_path for each in rpc
+        ),
+        "a second datacenter": options.ports.serf_wan > 0
+        or options.primary_datacenter.lower() not in ("", options.datacenter.lower()),
+    }
+    for what, is_set in taken.items():
+        if is_set:
+            raise ConfigError(f"{what} cannot be combined with enrollment (-init, -join-token): leave it out")

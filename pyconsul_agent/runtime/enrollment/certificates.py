@@ -1,0 +1,122 @@
+"""Enrollment's X.509: the agents' CAs, the certificates of machines, and their requests. Bad input is ValueError."""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+from collections.abc import Collection, Sequence
+from datetime import UTC, datetime
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.structs.enrollment import Authority, Trust
+
+YEAR_S = 365 * 86400
+AUTHORITY_LIFE_S = 5 * YEAR_S
+SUCCESSION_MAX = 64
+"""A machine may miss one CA less than this."""
+AUDIENCE = "pyconsul://server/"
+"""With a fingerprint, the URI in a request that says which server it is for."""
+
+
+def fingerprint(key: PublicKey) -> str:
+    """The SHA-256 of a public key."""
+    return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+
+
+def fingerprint_of(authority: Authority) -> str:
+    """That of a CA's key."""
+    return fingerprint(issuing.load_certificate(authority.certificate).public_key())
+
+
+def end_of(certificate: str) -> int:
+    """When a certificate ends."""
+    return int(issuing.load_certificate(certificate).not_valid_after_utc.timestamp())
+
+
+def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Authority:
+    """A CA for AUTHORITY_LIFE_S from now. With the `key` of another it stands for that one."""
+    key = key or issuing.make_key()
+    template = issuing.Template(
+        serial=x509.random_serial_number(),
+        subject=issuing.common_name(f"pyconsul agent CA {fingerprint(key.public_key())[:16]}"),
+        public_key=key.public_key(),
+        validity=_validity(begins, now + AUTHORITY_LIFE_S),
+        ca=True,
+    )
+    return Authority(certificate=issuing.issue(template, key), key=issuing.key_pem(key))
+
+
+def sign(trust: Trust, role: str, key: PublicKey, ends: int) -> str:
+    """A machine's certificate. Its names come from the role alone."""
+    signer, name = trust.authorities[0], f"{role}.{trust.datacenter}.{trust.domain}"
+    loopback = [x509.IPAddress(ipaddress.ip_address(each)) for each in ("127.0.0.1", "::1")]
+    template = issuing.Template(
+        serial=x509.random_serial_number(),
+        subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
+        public_key=key,
+        validity=_validity(trust.begins, ends),
+        names=[x509.DNSName(name), x509.DNSName("localhost"), *loopback],
+        purposes=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
+    )
+    return issuing.issue(template, issuing.load_key(signer.key), issuing.load_certificate(signer.certificate))
+
+
+def read_peer(der: bytes) -> tuple[str, list[str]]:
+    """The fingerprint and the DNS names of a peer's certificate."""
+    try:
+        found = x509.load_der_x509_certificate(der)
+        names = issuing.extension(found, x509.SubjectAlternativeName)
+        return fingerprint(found.public_key()), names.get_values_for_type(x509.DNSName) if names else []
+    except issuing.MALFORMED:
+        raise ValueError("the certificate is malformed") from None
+
+
+def is_vouched_for(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
+    """Whether a CA with a `known` fingerprint, or one that follows it, has signed a certificate. At any date."""
+    vouched: list[x509.Certificate] = []
+    for each in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):
+        constraints = issuing.extension(each, x509.BasicConstraints)
+        if constraints and constraints.ca and (fingerprint(each.public_key()) in known or _is_signed(each, vouched)):
+            vouched.append(each)
+    return _is_signed(x509.load_der_x509_certificate(der), vouched)
+
+
+def request_for(key: issuing.Key, server: str) -> str:
+    """A request that proves the key to the server with this fingerprint, and to no other."""
+    return issuing.signing_request(key, AUDIENCE + server)
+
+
+def proven_key(request: str, server: str) -> PublicKey:
+    """The key of such a request, which must be for this `server`."""
+    try:
+        found = x509.load_pem_x509_csr(issuing.pem_bytes(request))
+        names = issuing.extension(found, x509.SubjectAlternativeName)
+        if not names or names.get_values_for_type(x509.UniformResourceIdentifier) != [AUDIENCE + server]:
+            problem = "is for another server"
+        elif not found.is_signature_valid:
+            problem = "is not signed by its key"
+        else:
+            return found.public_key()
+    except issuing.MALFORMED:
+        problem = "is malformed"
+    raise ValueError(f"the certificate request {problem}")
+
+
+def _is_signed(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> bool:
+    for authority in authorities:
+        try:
+            certificate.verify_directly_issued_by(authority)
+        except (InvalidSignature, *issuing.MALFORMED):
+            continue
+        return True
+    return False
+
+
+def _validity(begins: int, ends: int) -> tuple[datetime, datetime]:
+    return datetime.fromtimestamp(begins, UTC), datetime.fromtimestamp(max(begins, ends), UTC)

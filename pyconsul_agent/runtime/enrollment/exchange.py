@@ -1,0 +1,119 @@
+"""A machine asks a server for its grant: at its first start, for a renewal, and after any absence."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import TypeVar
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Clock, Net, open_stream
+from pyconsul_agent.env.failures import tls_reason
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, UnknownMethod
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantReply, GrantRequest
+from pyconsul_agent.structs.methods import Empty, Method
+from pyconsul_agent.wire import msgpack, netrpc
+from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
+
+RequestT = TypeVar("RequestT")
+ReplyT = TypeVar("ReplyT")
+
+GREETING_TIMEOUT_S = 5.0
+ANSWER_TIMEOUT_S = 20.0
+WAIT_S = 30.0
+"""How long at most a server holds a request for the next generation."""
+CLOCKS_APART_S_MAX = 600
+READ_BYTES = 64 * 1024
+REPLY_BYTES_MAX = 1024 * 1024
+
+
+class Unfit(ConsulError):
+    """A server with which this machine cannot enroll, however often it asks. Nothing secret was sent."""
+
+
+class Exchange:
+    """`server_name` is what the certificates of servers must say."""
+
+    def __init__(self, net: Net, clock: Clock, key: issuing.Key, server_name: str) -> None:
+        self._net = net
+        self._clock = clock
+        self._key = key
+        self._server_name = server_name
+        # The peer is judged in `_proven`, since its CA may be one that this machine has not heard of.
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._context.check_hostname = False
+        self._context.verify_mode = ssl.CERT_NONE
+        self._context.set_ecdh_curve("prime256v1")
+
+    async def ask(
+        self,
+        host: str,
+        port: int,
+        request: GrantRequest,
+        *,
+        authorities: Collection[str],
+        wrong_clock: Callable[[str], None],
+        accepts: Callable[[str], bool] = lambda server: True,
+    ) -> GrantReply:
+        """The reply of a server that one of these `authorities` vouches for. Raises Unfit or another ConsulError.
+
+        `wrong_clock` hears of one before the request is sent, and may raise. `accepts` judges the server's fingerprint.
+        """
+        reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
+        try:
+            async with timeout(GREETING_TIMEOUT_S):
+                writer.write(bytes([FirstByte.TLS_INSECURE]))
+                reader, writer = await secure((reader, writer), self._context, server_name=self._server_name)
+                greeting = await _call(reader, writer, GREET, Empty())
+            server = self._proven(writer, greeting.succession, authorities)
+            if not accepts(server):
+                raise Unfit("it has been removed from the cluster")
+            if abs(ahead_s := self._clock.wall_ns() // 10**9 - greeting.now) > CLOCKS_APART_S_MAX:
+                side = "ahead of" if ahead_s > 0 else "behind"
+                wrong_clock(f"the clock of this machine is {abs(ahead_s)} s {side} the server's: set the wrong one")
+            async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
+                signed = replace(request, csr=certificates.request_for(self._key, server))
+                return await _call(reader, writer, GRANT, signed)
+        except TimeoutError:
+            raise NetError("i/o timeout") from None
+        except OSError as error:
+            raise NetError(tls_reason(error)) from None
+        finally:
+            writer.transport.abort()
+
+    def _proven(self, writer: asyncio.StreamWriter, succession: tuple[str, ...], known: Collection[str]) -> str:
+        """The fingerprint of the server's key. Raises Unfit."""
+        der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
+        try:
+            server, names = certificates.read_peer(der)
+            is_vouched_for = certificates.is_vouched_for(der, succession, known)
+        except ValueError as error:
+            raise Unfit(str(error)) from None
+        if not is_vouched_for:
+            raise Unfit("it is of another cluster: check -retry-join, and where the join token was made")
+        if self._server_name not in names:
+            shown = names[0] if names else "no name"
+            raise Unfit(f"its certificate is for {shown}, not {self._server_name}: check -datacenter and -domain")
+        return server
+
+
+async def _call(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, method: Method[RequestT, ReplyT], request: RequestT
+) -> ReplyT:
+    writer.write(netrpc.encode_request(1, method.name, msgpack.encode(request)))
+    messages = MessageReader(ResponseHeader, body_bytes_max=REPLY_BYTES_MAX)
+    while (answer := messages.next()) is None:
+        if not (data := await reader.read(READ_BYTES)):
+            raise DecodeError("EOF")
+        messages.feed(data)
+    header, reply = answer
+    if not header.error:
+        return msgpack.decode(method.reply, reply)
+    if isinstance(error := RPCError(header.error), UnknownMethod):
+        raise Unfit("its cluster was not founded with -init: check -retry-join")
+    raise error

@@ -1,0 +1,77 @@
+"""What a server makes of the trust: the first one, the secrets of tokens, and the grant of a machine."""
+
+from __future__ import annotations
+
+import hmac
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment.certificates import PublicKey
+from pyconsul_agent.structs.enrollment import SERVER, Authority, Grant, Trust
+
+SECRET_BYTES = 32
+BACKDATED_S = 86400
+ADMIN, DNS = "admin", "dns"
+"""Purposes of tokens. That of a node's token is the fingerprint of its key."""
+
+
+def first_trust(datacenter: str, domain: str, founder: str, now: int, token_bytes: Callable[[int], bytes]) -> Trust:
+    """Of a new cluster, whose only server has the fingerprint `founder`."""
+    authority = certificates.make_authority(now - BACKDATED_S, now)
+    return Trust(
+        generation=1,
+        datacenter=datacenter,
+        domain=domain,
+        begins=now - BACKDATED_S,
+        authorities=(authority,),
+        succession=(authority.certificate,),
+        gossip_keys=(token_bytes(SECRET_BYTES).hex(),),
+        seeds=(token_bytes(SECRET_BYTES).hex(),),
+        servers=(founder,),
+    )
+
+
+def token_secret(seed: str, purpose: str) -> str:
+    """The secret of an ACL token."""
+    return str(
+        uuid.UUID(bytes=hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16], version=4)
+    )
+
+
+def make_grant(trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int) -> Grant:
+    """With a new certificate. `trust` is a server's."""
+    ends = now + lifetime_s
+    trust = replace(trust, authorities=tuple(_lasting(each, trust.begins, now, ends) for each in trust.authorities))
+    return Grant(
+        role=role,
+        certificate=certificates.sign(trust, role, key, ends),
+        lifetime_s=lifetime_s,
+        ends=ends,
+        agent_token=token_secret(trust.seeds[-1], certificates.fingerprint(key)),
+        dns_token=token_secret(trust.seeds[-1], DNS),
+        trust=trust if role == SERVER else _for_clients(trust),
+    )
+
+
+def _lasting(authority: Authority, begins: int, now: int, until: int) -> Authority:
+    """A CA that has ended while the cluster was off is extended: its rotation needs a quorum, and that needs TLS."""
+    if certificates.end_of(authority.certificate) >= until:
+        return authority
+    return certificates.make_authority(begins, now, issuing.load_key(authority.key))
+
+
+def _for_clients(trust: Trust) -> Trust:
+    """Field by field, so that a new one is not handed out by oversight."""
+    return Trust(
+        generation=trust.generation,
+        datacenter=trust.datacenter,
+        domain=trust.domain,
+        authorities=tuple(Authority(certificate=each.certificate) for each in trust.authorities),
+        gossip_keys=trust.gossip_keys,
+        servers=trust.servers,
+        stage=trust.stage,
+        removal=trust.removal,
+    )

@@ -1,0 +1,101 @@
+"""What an enrolled machine holds: its key and its identity, in memory and in the data directory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Blocking, Clock, Files
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.errors import ConfigError, reason_of
+from pyconsul_agent.runtime.enrollment import certificates, grants
+from pyconsul_agent.structs.enrollment import SERVER, Grant, Identity, Trust
+from pyconsul_agent.wire.go import gojson
+
+KEY_FILE = "enrollment.key"
+ADMIN_FILE = "admin.token"
+
+
+def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
+    """The machine's key; with `make` a missing one is made, and durable at the return. Raises ConfigError."""
+    path = f"{data_dir}/{KEY_FILE}"
+    try:
+        if make and not files.exists(path):
+            files.write_atomic(path, issuing.key_pem(issuing.make_key()).encode())
+        return issuing.load_key(files.read(path).decode("ascii", "replace"))
+    except OSError as error:
+        raise ConfigError(f"cannot keep the machine's key: {reason_of(error)}; mend {data_dir}") from None
+    except ValueError:
+        raise ConfigError(f"{path} is damaged: run `cluster remove` for this node, and empty {data_dir}") from None
+
+
+def write_identity(files: Files, path: str, identity: Identity) -> None:
+    """Whole or not at all, and durable at the return. Raises OSError."""
+    files.write_atomic(path, gojson.encode(identity, pretty=True))
+
+
+class Holdings:
+    """The identity in use, which is ahead of the stored one while the disk is full. `use` hears of each new grant."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        key: issuing.Key,
+        path: str,
+        files: Files,
+        blocking: Blocking,
+        clock: Clock,
+        use: Callable[[Grant], None],
+    ) -> None:
+        self.identity = self.stored = identity
+        self.key = key
+        self.fingerprint = certificates.fingerprint(key.public_key())
+        self.changed = Notifier()
+        self._path = path
+        self._files = files
+        self._blocking = blocking
+        self._clock = clock
+        self._use = use
+        self._storing = asyncio.Lock()
+
+    @property
+    def trust(self) -> Trust:
+        """The newest that this machine knows."""
+        return self.identity.grant.trust
+
+    @property
+    def now(self) -> int:
+        """Seconds since 1970."""
+        return self._clock.wall_ns() // 10**9
+
+    @property
+    def renewal_in_s(self) -> float:
+        """Until half of the certificate's life is over; 0 also for one made by a clock that was far ahead."""
+        grant = self.identity.grant
+        left_s = grant.ends - self.now
+        return 0.0 if left_s > 2 * grant.lifetime_s else max(0.0, left_s - grant.lifetime_s / 2)
+
+    def take(self, grant: Grant) -> None:
+        """Use a grant from now on, unless it is of an earlier generation."""
+        if grant.trust.generation >= self.trust.generation:
+            self._use(grant)
+            self.change(replace(self.identity, grant=grant))
+
+    def sign_own(self, trust: Trust, lifetime_s: int) -> None:
+        """A server's renewal, which needs nobody else."""
+        self.take(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s))
+
+    def change(self, identity: Identity) -> None:
+        """What `store` is to write."""
+        if identity != self.identity:
+            self.identity = identity
+            self.changed.notify()
+
+    async def store(self) -> None:
+        """Make the identity durable. Raises OSError."""
+        async with self._storing:
+            if (identity := self.identity) is not self.stored:
+                await self._blocking(lambda: write_identity(self._files, self._path, identity))
+                self.stored = identity

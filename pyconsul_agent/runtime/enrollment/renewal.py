@@ -1,0 +1,171 @@
+"""What keeps an enrolled machine current while it runs: it asks servers, stores what it gets, and shows that."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.base import Address, Env, Resolver
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, reason_of
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange
+from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.gossip.address import parse_join_address
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.serf.consul import parse_server
+from pyconsul_agent.structs.enrollment import GENERATION_TAG, GrantReply, GrantRequest
+from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.telemetry.sparing import SparingLog
+
+PAUSE_S, PAUSE_S_MAX = 1.0, 15.0
+LOOK_S = 5.0
+SERVERS_KEPT_MAX = 16
+
+
+class Seeds:
+    """The servers that the configuration names. `find` replaces cloud auto-join strings, or raises NetError."""
+
+    def __init__(
+        self,
+        joins: Sequence[str],
+        port: int,
+        resolver: Resolver,
+        find: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
+    ) -> None:
+        self._joins = joins
+        self._port = port
+        self._resolver = resolver
+        self._find = find
+
+    async def addresses(self, failed: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
+        """Their server ports, which are taken to be this machine's: a join address names the port of gossip."""
+        try:
+            found = await self._find(self._joins)
+        except NetError as error:
+            failed("retry_join", error)
+            return
+        for text in dict.fromkeys(found):
+            try:
+                hosts = await self._resolver.resolve(parse_join_address(text, self._port).host)
+            except NetError as error:
+                failed(text, error)
+                continue
+            for host in hosts:
+                yield host, self._port
+
+
+class Renewal:
+    """`removed` is told when a server says that this machine has been removed."""
+
+    def __init__(
+        self,
+        holdings: Holdings,
+        exchange: Exchange,
+        seeds: Seeds,
+        lan: GossipPool,
+        env: Env,
+        log: Log,
+        removed: Callable[[ConsulError], None],
+    ) -> None:
+        self._holdings = holdings
+        self._exchange = exchange
+        self._seeds = seeds
+        self._lan = lan
+        self._random = env.random
+        self._now = env.clock.monotonic
+        self._log = log
+        self._sparing = SparingLog(env.clock.monotonic)
+        self._removed = removed
+
+    async def follow(self) -> None:
+        """A client's work, until cancelled: wait at a server for the next generation, and renew in time."""
+        failures, is_fresh = 0, False
+        while True:
+            # A clock that is ahead finds every certificate due: it gets one for each wait, not one after the other.
+            waits = is_fresh or self._holdings.renewal_in_s > 0
+            wait_s = min(WAIT_S, self._holdings.renewal_in_s or self._holdings.identity.grant.lifetime_s / 4)
+            reply = await self.ask(wait_s if waits else 0.0)
+            is_fresh = reply is not None and reply.grant is not None
+            failures = failures + 1 if reply is None else 0
+            if failures:
+                await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
+
+    async def ask(self, wait_s: float = 0.0) -> GrantReply | None:
+        """Ask one server after the other; with `wait_s` for a later generation only. None if none answers well."""
+        holdings = self._holdings
+        async with aclosing(self._addresses()) as addresses:
+            async for host, port in addresses:
+                trust, failed = holdings.trust, partial(self._failed, endpoint(host, port))
+                request = GrantRequest(
+                    name=holdings.identity.name, generation=trust.generation, wait_ms=int(wait_s * 1000)
+                )
+                try:
+                    reply = await self._exchange.ask(
+                        host, port, request,
+                        authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
+                        wrong_clock=partial(self._sparing.say, self._log.error),
+                    )  # fmt: skip
+                except ConsulError as error:
+                    failed(error)
+                    continue
+                if reply.is_removed:
+                    self._removed(ConsulError(reply.refusal))
+                    return None
+                if reply.refusal:
+                    failed(ConsulError(reply.refusal))
+                    continue
+                if reply.grant is not None:
+                    holdings.take(reply.grant)
+                return reply
+        return None
+
+    async def keep(self) -> None:
+        """Until cancelled: store each change and where the servers are, then show the stored generation."""
+        holdings = self._holdings
+        while True:
+            if living := tuple(sorted(endpoint(*each) for each in self._living())):
+                before = (each for each in holdings.identity.servers if each not in living)
+                holdings.change(replace(holdings.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX]))
+            try:
+                await holdings.store()
+            except OSError as error:
+                self._sparing.say(self._log.error, "cannot store the enrollment, trying again", error=reason_of(error))
+                await sleep(LOOK_S)
+                continue
+            await self._show(str(holdings.stored.grant.trust.generation))
+            await holdings.changed.until(lambda: holdings.identity is not holdings.stored, self._now() + LOOK_S)
+
+    async def _show(self, generation: str) -> None:
+        tags = self._lan.local_member().tags
+        if tags.get(GENERATION_TAG) != generation:
+            try:
+                await self._lan.set_tags({**tags, GENERATION_TAG: generation})
+            except NetTimeout as error:  # the tag is set, and gossip goes on spreading it
+                self._log.debug("the generation is not spread yet", error=str(error))
+
+    def _living(self) -> list[Address]:
+        found = (parse_server(each) for each in self._lan.members() if each.status is MemberStatus.ALIVE)
+        own = self._holdings.identity.name
+        return [(info.address, info.port) for info in found if info is not None and info.name != own]
+
+    async def _addresses(self) -> AsyncGenerator[Address, None]:
+        """Living servers, those seen earlier, and only then the configuration's, for which a cloud may be asked."""
+        living = self._living()
+        self._random.shuffle(living)
+        earlier = (parse_join_address(text, 0) for text in self._holdings.identity.servers)
+        known = dict.fromkeys([*living, *((each.host, each.port) for each in earlier)])
+        for address in known:
+            yield address
+        async with aclosing(self._seeds.addresses(self._failed)) as configured:
+            async for address in configured:
+                if address not in known:
+                    yield address
+
+    def _failed(self, server: str, error: ConsulError) -> None:
+        self._sparing.say(self._log.warn, "cannot renew the enrollment at a server", server=server, error=str(error))

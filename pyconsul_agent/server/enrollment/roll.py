@@ -1,0 +1,61 @@
+"""The leader's changes to the roll of machines, one at a time, each from a state that is complete."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
+from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.structs.enrollment import SERVER, Machine, Trust
+
+
+class Roll:
+    """Everything here raises RPCError or RaftError when this server does not lead."""
+
+    def __init__(self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, holdings: Holdings) -> None:
+        self._rows = rows
+        self._tokens = tokens
+        self._proposer = proposer
+        self._holdings = holdings
+        self._lock = asyncio.Lock()
+        self._completed = (-1, -1)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the rows are as this server left them after its last change."""
+        return self._completed == self._rows.version
+
+    @asynccontextmanager
+    async def changing(self) -> AsyncIterator[Trust]:
+        """Around each change: what an earlier one left undone is done before, and what follows from this one after."""
+        async with self._lock:
+            await self._proposer.barrier()
+            await self._complete()
+            yield self._rows.trust()
+            await self._complete()
+
+    async def publish(self, trust: Trust) -> None:
+        """Make this the next generation; the tokens that it promises exist before."""
+        await self._tokens.make_true(trust, self._rows.machines())
+        await self._rows.put(replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1))
+
+    async def _complete(self) -> None:
+        if self.is_complete:
+            return
+        rows, own = self._rows, self._holdings
+        if rows.trust().generation < own.trust.generation:  # a new cluster, or a restored state
+            await self.publish(own.trust)
+        if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
+            await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint))
+        trust, machines = rows.trust(), rows.machines()
+        new = [each.fingerprint for each in machines if each.role == SERVER and each.fingerprint not in trust.servers]
+        if new:
+            await self.publish(replace(trust, servers=(*trust.servers, *new)))
+        else:
+            await self._tokens.make_true(trust, machines)
+        self._completed = rows.version

@@ -1,0 +1,98 @@
+"""Enrollment in a server: its parts, wired, and what the server does for them all the time."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import reason_of
+from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
+from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
+from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.admission import Admission
+from pyconsul_agent.server.enrollment.granting import Granting
+from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
+from pyconsul_agent.server.seams import Endpoint, Remote
+from pyconsul_agent.telemetry.sparing import SparingLog
+
+LOOK_S = 0.2
+ASK_OTHERS_S = 5.0
+
+
+class EnrollmentService:
+    """Implements `server.seams.Enrolling`. `lifetime_s` is that of the certificates that this server signs."""
+
+    def __init__(
+        self, core: Core, remote: Remote, is_ready: Callable[[], bool], holdings: Holdings, lifetime_s: int
+    ) -> None:
+        env, self._log = core.env, core.log.named("enrollment")
+        self._core = core
+        self._remote = remote
+        self._holdings = holdings
+        self._lifetime_s = lifetime_s
+        self._sparing = SparingLog(env.clock.monotonic)
+        self._admin_token = ""
+        self._rows = rows = Rows(core.store, core.raft)
+        self._roll = Roll(rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, holdings)
+        self._admission = Admission(
+            rows, self._roll, self._log, now=lambda: holdings.now, token_bytes=env.token_bytes, is_ready=is_ready
+        )
+
+    def endpoints(self) -> list[Endpoint]:
+        """See `Enrolling`."""
+        return self._admission.endpoints()
+
+    def anonymous(self, others: RPCService) -> RPCService:
+        """See `Enrolling`."""
+        clock = self._core.env.clock
+        return Granting(self._holdings, self._rows, self._remote, clock, others, lifetime_s=self._lifetime_s)
+
+    async def establish(self) -> None:
+        """See `Enrolling`."""
+        async with self._roll.changing():
+            return
+
+    async def lead(self) -> None:
+        """See `Enrolling`."""
+        while True:
+            await sleep(LOOK_S)
+            if not self._roll.is_complete:
+                await self.establish()
+
+    async def follow(self) -> None:
+        """Until cancelled: take over each generation from the state, and renew this server's certificate."""
+        own = self._holdings
+        while True:
+            stated = self._rows.trust()
+            if stated.generation > own.trust.generation and self._core.raft.settled:
+                own.sign_own(stated, self._lifetime_s)
+            elif own.renewal_in_s == 0:
+                own.sign_own(own.trust, self._lifetime_s)
+            if stated.generation and own.identity.founding:
+                own.change(replace(own.identity, founding=False))
+            if not own.identity.founding:
+                await self._write_admin_token()
+            await sleep(LOOK_S)
+
+    async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
+        """Until cancelled: without a leader, ask the other servers, which may have a CA or a key that this one missed."""
+        while True:
+            await sleep(ASK_OTHERS_S)
+            if not self._core.raft.leader_address:
+                await ask_others()
+
+    async def _write_admin_token(self) -> None:
+        secret, env = token_secret(self._holdings.trust.seeds[-1], ADMIN), self._core.env
+        if secret == self._admin_token:
+            return
+        path = f"{self._core.config.data_dir}/{ADMIN_FILE}"
+        try:
+            await env.blocking(lambda: env.files.write_atomic(path, f"{secret}\n".encode()))
+        except OSError as error:
+            self._sparing.say(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
+        else:
+            self._admin_token = secret

@@ -1,0 +1,88 @@
+"""The ACL tokens that enrollment makes: a function of the trust and the machines, which the leader makes true."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from pyconsul_agent.runtime.enrollment.grants import ADMIN, DNS, token_secret
+from pyconsul_agent.server.endpoints.acl.tokens import management_token
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.leader.acl import BATCH_ROWS
+from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.state import acl, acl_reads
+from pyconsul_agent.state.store import Store, raw
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.acl import ACLNodeIdentity, ACLPolicy, ACLToken, ACLTokenPolicyLink
+from pyconsul_agent.structs.acl_commands import (
+    ACLPolicyBatchSetRequest,
+    ACLTokenBatchDeleteRequest,
+    ACLTokenBatchSetRequest,
+    ACLTokenBootstrapRequest,
+)
+from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.enrollment import Machine, Trust
+
+DNS_POLICY = ACLPolicy(
+    id="7079636f-6e73-456c-8000-000000000001",
+    name="enrollment-dns",
+    description="What the DNS interface of enrolled agents may answer",
+    rules="".join(f'{kind}_prefix "" {{ policy = "read" }}\n' for kind in ("node", "service", "query")),
+)
+
+
+def is_of_enrollment(token: ACLToken) -> bool:
+    """Its accessor tells, which an operator can neither change nor clone."""
+    return token.accessor_id == _accessor(token.secret_id)
+
+
+class EnrollmentTokens:
+    """For the leader."""
+
+    def __init__(self, store: Store, proposer: Proposer, wall_ns: Callable[[], int]) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._wall_ns = wall_ns
+
+    async def make_true(self, trust: Trust, machines: Sequence[Machine]) -> None:
+        """Delete the tokens that are no longer wanted, and make those that are missing. Raises RPCError."""
+        wanted = {token.secret_id: token for token in _wanted(trust, machines)}
+        table = self._store.tables.acl_tokens
+        spare = [each.accessor_id for each in table.scan() if each.secret_id not in wanted and is_of_enrollment(each)]
+        for begin in range(0, len(spare), BATCH_ROWS):
+            deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(spare[begin : begin + BATCH_ROWS]))
+            await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, deletion)
+        if acl_reads.policy(self._store, WatchSet(), DNS_POLICY.id)[1] is None:
+            policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
+            await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
+        missing = [self._complete(token) for secret, token in wanted.items() if table.get(raw(secret)) is None]
+        if missing and not acl_reads.bootstrap_index(self._store):  # or `acl bootstrap` would serve anybody
+            await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing.pop(0)))
+        for begin in range(0, len(missing), BATCH_ROWS):
+            batch = ACLTokenBatchSetRequest(tokens=tuple(missing[begin : begin + BATCH_ROWS]))
+            await propose(self._proposer, CommandType.ACL_TOKEN_SET, batch)
+
+    def _complete(self, token: ACLToken) -> ACLToken:
+        token = replace(token, accessor_id=_accessor(token.secret_id), create_time=instant(self._wall_ns()))
+        return replace(token, hash=acl.token_hash(token))
+
+
+def _wanted(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
+    """The management token first, of the newest seed alone. The others outlast a rotation, so that no request fails."""
+    yield management_token("Enrollment: admin.token of the servers", token_secret(trust.seeds[-1], ADMIN))
+    link = ACLTokenPolicyLink(id=DNS_POLICY.id, name=DNS_POLICY.name)
+    removed = set(trust.removed)
+    for seed in trust.seeds:
+        yield ACLToken(secret_id=token_secret(seed, DNS), description="Enrollment: DNS", policies=(link,))
+        for machine in machines:
+            if machine.fingerprint not in removed:
+                yield ACLToken(
+                    secret_id=token_secret(seed, machine.fingerprint),
+                    description=f"Enrollment: agent of {machine.name}",
+                    node_identities=(ACLNodeIdentity(node_name=machine.name, datacenter=trust.datacenter),),
+                )
+
+
+def _accessor(secret: str) -> str:
+    return token_secret(secret, "accessor")

@@ -1,0 +1,177 @@
+"""Enrollment's rows, files and calls (docs/decisions/0018-enrollment.md). Ours; only enrolled agents import it.
+
+Certificates and private keys are PEM, a fingerprint is the SHA-256 of a public key in hex, times are seconds since 1970.
+"""
+
+from __future__ import annotations
+
+from pyconsul_agent import patterns
+from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.methods import Empty, Method
+from pyconsul_agent.structs.requests import WriteRequest
+
+SERVER, CLIENT = "server", "client"
+SHUT, SPREAD, SWITCH = "shut", "spread", "switch"
+"""The stages of a rotation, in their order."""
+NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+"""What an enrolled node may be called: the name becomes part of its token's rules."""
+GENERATION_TAG = "enrolled"
+"""The gossip tag with the generation of the trust that a machine has stored."""
+
+
+@struct
+class Authority:
+    """A CA of the agents. Clients do not get `key`."""
+
+    certificate: str = wire("Certificate", default="")
+    key: str = wire("Key", default="", secret=True)
+
+
+@struct
+class Trust:
+    """What the machines of a cluster share. Each change has the next `generation`."""
+
+    generation: int = wire("Generation", default=0)
+    datacenter: str = wire("Datacenter", default="")
+    domain: str = wire("Domain", default="")
+    begins: int = wire("Begins", default=0)
+    """When all its certificates begin."""
+    authorities: tuple[Authority, ...] = wire("Authorities", default=())
+    """The first signs, the last is the newest."""
+    succession: tuple[str, ...] = wire("Succession", default=())
+    """The first CA, and each later one signed by the one that signed at that time."""
+    gossip_keys: tuple[str, ...] = wire("GossipKeys", default=(), secret=True)
+    """In hex. The first encrypts, the last is the newest."""
+    seeds: tuple[str, ...] = wire("Seeds", default=(), secret=True)
+    """Of the secrets of tokens; the last is in use."""
+    servers: tuple[str, ...] = wire("Servers", default=())
+    removed: tuple[str, ...] = wire("Removed", default=())
+    stage: str = wire("Stage", default="")
+    removal: str = wire("Removal", default="")
+    """SERVER or CLIENT while the rotation is that of a removal."""
+
+
+@struct
+class Machine:
+    """An enrolled machine, with the fingerprint of its key and the ID of the token that it came with."""
+
+    name: str = wire("Name", default="")
+    role: str = wire("Role", default="")
+    fingerprint: str = wire("Fingerprint", default="")
+    join_token: str = wire("JoinToken", default="")
+
+
+@struct
+class StoredJoinToken:
+    """What servers know of a join token. `uses_max` 0 is any number."""
+
+    id: str = wire("ID", default="")
+    role: str = wire("Role", default="")
+    digest: str = wire("Digest", default="", secret=True)
+    ends: int = wire("Ends", default=0)
+    uses_max: int = wire("UsesMax", default=0)
+
+
+@struct
+class Grant:
+    """What one machine holds."""
+
+    role: str = wire("Role", default="")
+    certificate: str = wire("Certificate", default="")
+    lifetime_s: int = wire("Lifetime", default=0)
+    ends: int = wire("Ends", default=0)
+    agent_token: str = wire("AgentToken", default="", secret=True)
+    dns_token: str = wire("DNSToken", default="", secret=True)
+    trust: Trust = wire("Trust", default=Trust())
+
+
+@struct
+class Identity:
+    """`enrollment.json`. `founding`: this server has made the trust, and has not seen it in the state yet."""
+
+    name: str = wire("Name", default="")
+    grant: Grant = wire("Grant", default=Grant())
+    servers: tuple[str, ...] = wire("Servers", default=())
+    """`host:port` of their server ports."""
+    founding: bool = wire("Founding", default=False)
+
+
+# --- calls without a certificate ------------------------------------------------------------------------------------
+
+
+@struct
+class Greeting:
+    """What a server tells anybody."""
+
+    succession: tuple[str, ...] = wire("Succession", default=())
+    now: int = wire("Now", default=0)
+
+
+@struct
+class GrantRequest:
+    """`generation` is that of the machine. With `wait_ms` it wants a grant only if a later one comes in that time."""
+
+    name: str = wire("Name", default="")
+    csr: str = wire("CSR", default="")
+    secret: bytes = wire("Secret", default=b"", secret=True)
+    generation: int = wire("Generation", default=0)
+    wait_ms: int = wire("Wait", default=0)
+
+
+@struct
+class GrantReply:
+    """A grant; or a refusal, which asking again does not change; or neither, when the wait brought nothing."""
+
+    grant: Grant | None = wire("Grant", default=None)
+    refusal: str = wire("Refusal", default="")
+    is_removed: bool = wire("Removed", default=False)
+
+
+GREET = Method("Enrollment.Greet", Empty, Greeting)
+GRANT = Method("Enrollment.Grant", GrantRequest, GrantReply)
+
+
+# --- calls that the leader answers ----------------------------------------------------------------------------------
+
+
+@struct
+class AdmitRequest(WriteRequest):
+    """A server passes on what a machine with an unknown key has asked."""
+
+    name: str = wire("Name", default="")
+    fingerprint: str = wire("Fingerprint", default="")
+    secret: bytes = wire("Secret", default=b"", secret=True)
+
+
+@struct
+class OperatorRequest(WriteRequest):
+    """`subject` is a role, the ID of a token, a node's name, or what is to be rotated."""
+
+    subject: str = wire("Subject", default="")
+    ttl_s: int = wire("TTL", default=0)
+    uses: int = wire("Uses", default=0)
+
+
+@struct
+class JoinTokenInfo:
+    """A join token as operators see it; `token` only when it is made."""
+
+    id: str = wire("ID", default="")
+    role: str = wire("Role", default="")
+    ends: int = wire("Ends", default=0)
+    uses: int = wire("Uses", default=0)
+    uses_max: int = wire("UsesMax", default=0)
+    token: str = wire("Token", default="", secret=True, json_omit=True)
+
+
+@struct
+class JoinTokens:
+    """Those that have not ended."""
+
+    tokens: tuple[JoinTokenInfo, ...] = wire("Tokens", default=())
+
+
+ADMIT = Method("Enrollment.Admit", AdmitRequest, GrantReply, write=True)
+TOKEN_CREATE = Method("Enrollment.TokenCreate", OperatorRequest, JoinTokenInfo, write=True)
+TOKEN_LIST = Method("Enrollment.TokenList", OperatorRequest, JoinTokens)
+TOKEN_REVOKE = Method("Enrollment.TokenRevoke", OperatorRequest, JoinTokenInfo, write=True)

@@ -1,0 +1,54 @@
+"""A join token as text: `PYC1-<role>-<base32>`, of the CA's fingerprint, a secret and a checksum."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import zlib
+from dataclasses import field
+
+from pyconsul_agent import patterns
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.records import dataclass
+
+FINGERPRINT_BYTES, SECRET_BYTES, CHECKSUM_BYTES = 32, 24, 4
+BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
+ID_CHARACTERS = 12
+FORM = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
+BODY = patterns.pattern(r"[a-z2-7]*")
+
+
+@dataclass(frozen=True, slots=True)
+class JoinToken:
+    """`authority` is the fingerprint of the CA, in hex. Servers go by the role that they have stored, not by `role`."""
+
+    role: str
+    authority: str
+    secret: bytes = field(repr=False)
+
+    def text(self) -> str:
+        """As operators copy it."""
+        content = bytes.fromhex(self.authority) + self.secret
+        checksum = zlib.crc32(self.role.encode() + content).to_bytes(CHECKSUM_BYTES)
+        return f"PYC1-{self.role}-{base64.b32encode(content + checksum).decode().lower()}"
+
+
+def parse_join_token(text: str) -> JoinToken:
+    """Raises DecodeError, which never quotes the text."""
+    text = text.strip()
+    if (found := FORM.fullmatch(text)) is None:
+        raise DecodeError("it does not begin with PYC1-server- or PYC1-client-")
+    role, body = found.groups()
+    if len(body) != BODY_CHARACTERS:
+        raise DecodeError("it is cut short" if len(body) < BODY_CHARACTERS else "it is too long")
+    if BODY.fullmatch(body):
+        content = base64.b32decode(body.upper())[:-CHECKSUM_BYTES]
+        token = JoinToken(role, content[:FINGERPRINT_BYTES].hex(), content[FINGERPRINT_BYTES:])
+        if token.text() == text:
+            return token
+    raise DecodeError("it is mistyped")
+
+
+def digest_of(secret: bytes) -> str:
+    """What servers keep of a secret. Its first ID_CHARACTERS are the token's ID."""
+    return hashlib.sha256(secret).hexdigest()

@@ -1,0 +1,140 @@
+"""Simulated clusters that are founded with `-init` and joined with tokens.
+
+OpenSSL judges certificates by the real clock, so the simulated clocks begin there, and `is_current` judges by them.
+"""
+
+import asyncio
+import json
+import time
+
+from pyconsul_agent.env.certificates import read_certificate
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.sim.world import World
+from tests.support.acl_cluster import API, ACLCluster
+
+ROUTES = "/v1/operator/enrollment/"
+YEAR_S = 365 * 86400
+
+
+class Site(ACLCluster):
+    """Its first machine is n1, at 10.0.0.1. `secrets` collects what no log may show."""
+
+    def __init__(self, world):
+        super().__init__(world)
+        self.offset_s = time.time() - self.env.clock.wall_ns() / 1e9
+        self.flags = {}
+        self.secrets = set()
+
+    def add(self, token=None, *, name=None, **flags):
+        """A machine that is not started; the first has `-init`."""
+        number = len(self.cluster.nodes) + 1
+        joins = {"retry_join": ["10.0.0.1"]} if token else {}
+        node = self.cluster.add(f"n{number}", f"10.0.0.{number}", **{**joins, **self.flags, **flags})
+        node.flags |= {"node_name": name or node.name, "server": not token or "-server-" in token}
+        node.init, node.join_token = not token, token
+        node.host.wall_offset_s = self.offset_s
+        return node
+
+    async def found(self, **flags):
+        node = self.add(**flags)
+        node.start()
+        await self.cluster.until("admin.token", lambda: self.files(node).exists(f"{DATA_DIR}/admin.token"), 30)
+        return node
+
+    async def token(self, role="client", **more):
+        made = await self.ok(f"POST {ROUTES}tokens", {"Subject": role, "TTL": 3600, **more})
+        self.secrets.add(made["Token"])
+        return made["Token"]
+
+    async def join(self, token, **flags):
+        node = self.add(token, **flags)
+        node.start()
+        await self.serving(node)
+        return node
+
+    async def whole(self, **flags):
+        """Three voters and a client."""
+        self.flags = flags
+        nodes = [await self.found()]
+        nodes += [await self.join(await self.token(role)) for role in ("server", "server", "client")]
+        await asyncio.sleep(25)
+        assert await self.voters() == ["n1", "n2", "n3"]
+        return nodes
+
+    async def refusal(self, node):
+        """The one error with which a start ends."""
+        before = len(self.log)
+        node.start()
+        await self.cluster.until("the start ends", lambda: not node.process.running, 60)
+        (line,) = [line for line in self.log[before:] if f" {node.name} " in line and "[ERROR]" in line]
+        return line
+
+    async def serving(self, *nodes, within_s=60):
+        """Wait until each sees a leader's cluster, takes a write, and is registered by its own token."""
+        for node in nodes:
+            for _ in range(within_s):
+                await asyncio.sleep(1)
+                if node.running and self.cluster.leader and await self._serves(node):
+                    break
+            else:
+                raise AssertionError(f"{node} does not serve\n{self.cluster.describe()}\n{''.join(self.log[-30:])}")
+
+    async def _serves(self, node):
+        if (await self.said("PUT /v1/kv/up", "1", at=node))[0] != 200:
+            return False
+        status, text = await self.said(f"GET /v1/health/node/{node.flags['node_name']}", at=node)
+        listed = await self.said(f"GET /v1/catalog/node/{node.flags['node_name']}", at=node)
+        return status == 200 and '"passing"' in text and "lan_ipv4" in listed[1]
+
+    @property
+    def admin(self):
+        secret = self.read(self.cluster.leader, "admin.token").strip()
+        self.secrets.add(secret)
+        return secret
+
+    async def said(self, line, body=None, *, at=None, token=None):
+        api = API(self.env.net, at or self.cluster.leader)
+        return await api.said(line, body, token=self.admin if token is None else token)
+
+    async def ok(self, line, body=None, *, at=None):
+        return await API(self.env.net, at or self.cluster.leader).ok(line, body, token=self.admin)
+
+    async def voters(self):
+        servers = (await self.ok("GET /v1/operator/raft/configuration"))["Servers"]
+        return sorted(each["Node"] for each in servers if each["Voter"])
+
+    def files(self, node):
+        return make_env(self.world, node.host).files
+
+    def read(self, node, name):
+        return self.files(node).read(f"{DATA_DIR}/{name}").decode()
+
+    def grant(self, node):
+        """As it is on the machine's disk."""
+        return json.loads(self.read(node, "enrollment.json"))["Grant"]
+
+    def is_current(self, node):
+        """Whether the certificate in use has not ended by the machine's clock."""
+        now = make_env(self.world, node.host).clock.wall_ns() / 1e9
+        return now < read_certificate(node.agent._tls.now.rpc_certificate).ends
+
+    def jump(self, seconds):
+        """All clocks."""
+        self.offset_s += seconds
+        for node in self.cluster.nodes.values():
+            node.host.wall_offset_s += seconds
+
+
+def simulate(scenario, seed=1):
+    """Run `scenario(Site)` in virtual time. No agent may log a defect or a secret."""
+
+    async def whole(site):
+        await scenario(site)
+        await site.cluster.stop()
+        assert site.cluster.complaints == []
+        unwanted = (*site.secrets, "PRIVATE KEY", "handler failed", "duty failed")
+        assert [line for line in site.log if any(each in line for each in unwanted)] == []
+
+    with World(seed=seed) as world:
+        world.run(whole(Site(world)))

@@ -1,0 +1,89 @@
+"""The options of an enrolled agent, and the text of join tokens."""
+
+import pytest
+
+from pyconsul_agent.cli.commands.agent import sources_of
+from pyconsul_agent.config.configure import configure
+from pyconsul_agent.env.base import InterfaceAddress
+from pyconsul_agent.env.real import RealFiles
+from pyconsul_agent.errors import ConfigError, DecodeError
+from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
+
+INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
+TOKEN = JoinToken("server", "ab" * 32, bytes(range(24))).text()
+
+
+@pytest.fixture
+def options(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "token").write_text(f"{TOKEN}\n")
+
+    def read(given, environ=None):
+        sources = sources_of({"data-dir": str(tmp_path), **given}, environ or {})
+        return configure(sources, files=RealFiles(), interfaces=INTERFACES, hostname="h")
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("given", "environ"),
+    [
+        ({"join-token": TOKEN}, {"PYCONSUL_JOIN_TOKEN": "loses"}),
+        ({"join-token-file": "token"}, {}),
+        ({}, {"PYCONSUL_JOIN_TOKEN": TOKEN}),
+        ({}, {"PYCONSUL_JOIN_TOKEN_FILE": "token"}),
+    ],
+)
+def test_a_token_is_given_in_four_ways_and_decides_the_role(options, given, environ):
+    found = options(given, environ)
+    assert (found.server, found.enrolled.join_token.strip(), found.warnings) == (True, TOKEN, ())
+    assert TOKEN not in repr(found)
+
+
+def test_the_defaults_are_secure_and_the_configuration_changes_them(options):
+    found = options({"init": True})
+    rpc = found.tls.internal_rpc
+    assert (rpc.verify_incoming, rpc.verify_outgoing, rpc.verify_server_hostname) == (True, True, True)
+    assert (found.acl.enabled, found.acl.default_policy, found.resolved.http) == (True, "deny", ("127.0.0.1",))
+    assert found.performance.raft_multiplier == 1
+    assert options({"init": True, "hcl": ["performance { raft_multiplier = 3 }"]}).performance.raft_multiplier == 3
+    assert options({}).enrolled is None
+
+
+@pytest.mark.parametrize(
+    ("given", "cause"),
+    [
+        ({"join-token": TOKEN[:-1]}, "it is cut short: copy all"),
+        ({"join-token": TOKEN[1:]}, "does not begin with PYC1-"),
+        ({"join-token": TOKEN.replace("server", "client")}, "it is mistyped"),
+        ({"join-token": ""}, "it is empty"),
+        ({"join-token-file": "nowhere"}, "open nowhere: no such file"),
+        ({"join-token-file": TOKEN}, "in place of the name of its file"),
+        ({"join-token": TOKEN, "init": True}, "give only one"),
+        ({"join-token": TOKEN, "server": False}, "enrolled as a server"),
+        ({"join-token": TOKEN, "bootstrap": True}, "bootstrap cannot be combined"),
+        ({"init": True, "encrypt": "x"}, "encrypt cannot be combined"),
+        ({"init": True, "data-dir": ""}, "need -data-dir"),
+        ({"init": True, "hcl": ['enrollment { certificate_ttl = "29s" }']}, "between 30s and"),
+    ],
+)
+def test_bad_input_is_one_line_without_the_secret(options, given, cause):
+    with pytest.raises(ConfigError, match=cause) as raised:
+        options(given)
+    assert "\n" not in str(raised.value)
+    assert TOKEN[-40:-10] not in str(raised.value)
+
+
+def test_data_of_another_kind_of_cluster_and_a_damaged_file_are_refused(options, tmp_path):
+    (tmp_path / "raft").mkdir()
+    with pytest.raises(ConfigError, match="has data of a cluster without enrollment"):
+        options({"init": True})
+    (tmp_path / "enrollment.json").write_text('{"Grant": ')
+    with pytest.raises(ConfigError, match="is damaged"):
+        options({})
+
+
+def test_every_mistyped_character_is_noticed():
+    for place, character in enumerate(TOKEN):
+        with pytest.raises(DecodeError):
+            parse_join_token(TOKEN[:place] + ("a" if character != "a" else "b") + TOKEN[place + 1 :])
