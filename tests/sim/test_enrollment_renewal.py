@@ -1,0 +1,99 @@
+"""Certificates of enrolled machines renew themselves: while they run, without a quorum, and after any absence."""
+
+import asyncio
+
+import pytest
+
+from tests.sim.enrollment_support import YEAR_S, simulate
+
+SHORT = {"enrollment": {"certificate_ttl": "30s"}}
+
+
+def test_certificates_are_renewed_in_time_and_no_request_fails():
+    async def scenario(site):
+        nodes = await site.whole(**SHORT)
+        shown = {node: set() for node in nodes}
+        for _ in range(30):
+            await asyncio.sleep(2)
+            for node in nodes:
+                assert site.is_current(node)
+                shown[node].add(node.agent._tls.now.rpc_certificate)
+                await site.ok("PUT /v1/kv/a", "1", at=node)
+        assert all(4 <= len(each) <= 6 for each in shown.values())
+        assert not any("expires soon" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_a_server_without_a_quorum_renews_its_own_certificate_and_a_clients():
+    async def scenario(site):
+        first, second, third, client = await site.whole(**SHORT)
+        first.kill()
+        second.kill()
+        await asyncio.sleep(90)
+        assert site.cluster.leader is None
+        assert site.is_current(third) and site.is_current(client)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("years", [1, 6], ids=["certificates ended", "the CA too"])
+def test_a_cluster_returns_after_years_switched_off(years):
+    async def scenario(site):
+        nodes = await site.whole()
+        for node in nodes:
+            node.kill(power_loss=True)
+            node.init, node.join_token = False, None
+        site.jump(years * YEAR_S)
+        for node in reversed(nodes):
+            node.start()
+        await site.serving(*nodes)
+        assert all(map(site.is_current, nodes))
+
+    simulate(scenario)
+
+
+def test_a_client_returns_with_a_certificate_that_openssl_finds_expired():
+    async def scenario(site):
+        site.jump(-YEAR_S)
+        server = await site.found()
+        client = site.add(await site.token())
+        client.start()
+        await asyncio.sleep(10)
+        assert any("expired" in line for line in site.log)
+        await site.cluster.stop()
+        site.jump(YEAR_S)
+        server.start()
+        client.start()
+        await site.serving(client)
+
+    simulate(scenario)
+
+
+def test_a_wrong_clock_is_named_and_does_not_flood_the_servers():
+    async def scenario(site):
+        await site.found()
+        client = await site.join(await site.token())
+        client.host.wall_offset_s += YEAR_S
+        shown = set()
+        for _ in range(120):
+            await asyncio.sleep(1)
+            shown.add(client.agent._tls.now.rpc_certificate)
+        assert 2 <= len(shown) <= 6
+        assert any("the clock of this machine is" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_a_full_disk_stops_no_renewal_and_the_file_follows_later():
+    async def scenario(site):
+        await site.found(**SHORT)
+        client = await site.join(await site.token())
+        stored, client.host.disk.full = site.grant(client)["Ends"], True
+        await asyncio.sleep(60)
+        assert site.is_current(client) and site.grant(client)["Ends"] == stored
+        client.host.disk.full = False
+        await asyncio.sleep(6)
+        assert site.grant(client)["Ends"] > stored
+
+    simulate(scenario)
