@@ -88,7 +88,7 @@ class Agent:
         if options.enrolled is not None:
             from pyconsul_agent.app.enrollment import Enrollment
 
-            self._enrollment = Enrollment(options, env, self._log, self._own_tokens, self._take_certificate)
+            self._enrollment = Enrollment(options, env, self._log, self._own_tokens, self._tls, self._take_certificate)
         self._metrics = Metrics(
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )

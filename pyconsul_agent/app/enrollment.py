@@ -14,9 +14,10 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.tls import Issued
+from pyconsul_agent.env.tls import AgentTLS, Issued
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.runtime.enrollment.holdings import Holdings, own_key
+from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal, Seeds
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
@@ -29,7 +30,9 @@ from pyconsul_agent.swim.keyring import Keyring
 class Enrollment:
     """`show` is handed each certificate, the first one at once. Raises ConfigError."""
 
-    def __init__(self, options: Options, env: Env, log: Log, tokens: OwnTokens, show: Callable[[Issued], None]) -> None:
+    def __init__(
+        self, options: Options, env: Env, log: Log, tokens: OwnTokens, tls: AgentTLS, show: Callable[[Issued], None]
+    ) -> None:
         identity = stored_identity(env.files, options.data_dir)
         if identity is None:
             raise ConfigError(f"{options.data_dir}/{IDENTITY_FILE} is missing")
@@ -43,6 +46,8 @@ class Enrollment:
         self._tokens = tokens
         self._show = show
         self._lifetime_s = int(options.enrollment.certificate_ttl)
+        self._peers = Peers(trust)
+        tls.accepts = self._peers.admit
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
@@ -61,6 +66,7 @@ class Enrollment:
     def service(self, core: Core, remote: Remote, is_ready: Callable[[], bool]) -> EnrollmentService:
         """The part of a server."""
         self._service = EnrollmentService(core, remote, is_ready, self._holdings, self._lifetime_s)
+        self._peers.is_client = self._service.is_client
         return self._service
 
     def start(self, tasks: TaskOwner, lan: GossipPool, find: Find, fatal: Callable[[BaseException], None]) -> None:
@@ -80,6 +86,7 @@ class Enrollment:
         authorities = certificates("".join(each.certificate for each in grant.trust.authorities))
         key = issuing.key_pem(self._holdings.key)
         self._show(Issued(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s))
+        self._peers.use(grant.trust)
         self._tokens.provide({"agent": grant.agent_token, "dns": grant.dns_token})
         if self._lan is not None:
             self._lan.set_keyring(_keyring(grant.trust))

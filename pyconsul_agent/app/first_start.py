@@ -1,4 +1,4 @@
-"""The first start of an agent with `-init` or a join token: it ends with `enrollment.json`, before the agent is made."""
+"""The first start with `-init` or a join token: it ends with `enrollment.json`, before the agent is made."""
 
 from __future__ import annotations
 

@@ -24,9 +24,9 @@ DATA_DIR = Flag(
 
 
 def clients(context: Context, problems: list[str], name: str = NAME) -> Iterator[API]:
-    """The clients to try in turn, with the token in the file `name`; `problems` gets why a file is of no use. Raises SetupError.
+    """The clients to try in turn; `problems` gets why a file is of no use. Raises SetupError.
 
-    A token that nobody named is never sent to another machine.
+    `name` is that of the file. A token that nobody named is never sent to another machine.
     """
     api, named = context.api(), context.text("data-dir")
     is_given = bool(context.text("token") or context.text("token-file"))

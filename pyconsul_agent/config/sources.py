@@ -1,8 +1,8 @@
 """Where configuration comes from: defaults, -dev, files and folders, flags, environment; and in which order.
 
-Later wins: the defaults of enrollment; -dev defaults; list-valued flags; -config-file and -config-dir in the order of the command line;
-the environment; other flags; `-hcl` fragments. Reads files through `env.base.Files`; parses no command line (that
-is `cli.flags`).
+Later wins: the defaults of enrollment; -dev defaults; list-valued flags; -config-file and -config-dir in the order of
+the command line; the environment; other flags; `-hcl` fragments. Reads files through `env.base.Files`; parses no
+command line (that is `cli.flags`).
 """
 
 from __future__ import annotations

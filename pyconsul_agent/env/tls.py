@@ -19,6 +19,8 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.records import dataclass
 
 if TYPE_CHECKING:
+    from asyncio import StreamWriter
+
     from pyconsul_agent.env.base import Files
 
 VERSIONS = {
@@ -199,6 +201,8 @@ class AgentTLS:
 
     def __init__(self, contexts: Contexts | None = None, *, domain: str = "consul") -> None:
         self.now = contexts or Contexts()
+        self.accepts: Callable[[StreamWriter], bool] = lambda writer: True
+        """Judges the peer of each connection to or from a server port, after the handshake."""
         self._domain = domain.strip(".")
         self._roots: Callable[[], list[str]] = list
         self._admitting: tuple[Material, ssl.SSLContext | None] | None = None

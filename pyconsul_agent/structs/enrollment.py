@@ -1,9 +1,11 @@
 """Enrollment's rows, files and calls (docs/decisions/0018-enrollment.md). Ours; only enrolled agents import it.
 
-Certificates and private keys are PEM, a fingerprint is the SHA-256 of a public key in hex, times are seconds since 1970.
+Certificates and private keys are PEM, a fingerprint is the SHA-256 of a public key in hex, times are Unix seconds.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
 
 from pyconsul_agent import patterns
 from pyconsul_agent.structs.base import struct, wire
@@ -11,7 +13,7 @@ from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.structs.requests import WriteRequest
 
 SERVER, CLIENT = "server", "client"
-SHUT, SPREAD, SWITCH = "shut", "spread", "switch"
+SHUT, SPREAD, SWITCH, DROP = "shut", "spread", "switch", "drop"
 """The stages of a rotation, in their order."""
 NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 """What an enrolled node may be called: the name becomes part of its token's rules."""
@@ -31,6 +33,8 @@ class Authority:
 class Trust:
     """What the machines of a cluster share. Each change has the next `generation`."""
 
+    cluster: str = wire("Cluster", default="")
+    """The fingerprint of its founder."""
     generation: int = wire("Generation", default=0)
     datacenter: str = wire("Datacenter", default="")
     domain: str = wire("Domain", default="")
@@ -46,6 +50,9 @@ class Trust:
     """Of the secrets of tokens; the last is in use."""
     servers: tuple[str, ...] = wire("Servers", default=())
     removed: tuple[str, ...] = wire("Removed", default=())
+    """Both are fingerprints."""
+    leaving: tuple[str, ...] = wire("Leaving", default=())
+    """The names of the machines whose removal is under way."""
     stage: str = wire("Stage", default="")
     removal: str = wire("Removal", default="")
     """SERVER or CLIENT while the rotation is that of a removal."""
@@ -114,6 +121,7 @@ class GrantRequest:
     name: str = wire("Name", default="")
     csr: str = wire("CSR", default="")
     secret: bytes = wire("Secret", default=b"", secret=True)
+    agent_token: str = wire("AgentToken", default="", secret=True)
     generation: int = wire("Generation", default=0)
     wait_ms: int = wire("Wait", default=0)
 
@@ -136,9 +144,10 @@ GRANT = Method("Enrollment.Grant", GrantRequest, GrantReply)
 
 @struct
 class AdmitRequest(WriteRequest):
-    """A server passes on what a machine with an unknown key has asked."""
+    """For a machine with an unknown key, which brings a join token's secret or its own token."""
 
     name: str = wire("Name", default="")
+    agent_token: str = wire("AgentToken", default="", secret=True)
     fingerprint: str = wire("Fingerprint", default="")
     secret: bytes = wire("Secret", default=b"", secret=True)
 
@@ -171,6 +180,29 @@ class JoinTokens:
     tokens: tuple[JoinTokenInfo, ...] = wire("Tokens", default=())
 
 
+@struct
+class MachineProgress:
+    """`is_current`: it has stored the newest generation."""
+
+    name: str = wire("Name", default="")
+    role: str = wire("Role", default="")
+    is_alive: bool = wire("Alive", default=False)
+    is_current: bool = wire("Current", default=False)
+
+
+@struct
+class Progress:
+    """`exposed_tokens`: at a server's removal, the descriptions of the operator's own tokens by their accessors."""
+
+    generation: int = wire("Generation", default=0)
+    stage: str = wire("Stage", default="")
+    machines: tuple[MachineProgress, ...] = wire("Machines", default=())
+    exposed_tokens: Mapping[str, str] | None = wire("ExposedTokens", default=None)
+
+
+PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)
+REMOVE = Method("Enrollment.Remove", OperatorRequest, Progress, write=True)
+ROTATE = Method("Enrollment.Rotate", OperatorRequest, Progress, write=True)
 ADMIT = Method("Enrollment.Admit", AdmitRequest, GrantReply, write=True)
 TOKEN_CREATE = Method("Enrollment.TokenCreate", OperatorRequest, JoinTokenInfo, write=True)
 TOKEN_LIST = Method("Enrollment.TokenList", OperatorRequest, JoinTokens)

@@ -100,6 +100,19 @@ class Site(ACLCluster):
     async def ok(self, line, body=None, *, at=None):
         return await API(self.env.net, at or self.cluster.leader).ok(line, body, token=self.admin)
 
+    async def settled(self, within_s=60):
+        """Wait until no rotation is under way, and a moment for the files."""
+
+        def has_ended():
+            leader = self.cluster.leader
+            return leader and leader.server._leader.ready and not leader.server._enrolling._rows.trust().stage
+
+        await self.cluster.until("the rotation ends", has_ended, within_s)
+        await asyncio.sleep(1)
+
+    async def snapshot(self):
+        return (await API(self.env.net, self.cluster.leader).ask("GET /v1/snapshot", token=self.admin)).body
+
     async def voters(self):
         servers = (await self.ok("GET /v1/operator/raft/configuration"))["Servers"]
         return sorted(each["Node"] for each in servers if each["Voter"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
@@ -20,6 +21,15 @@ from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_
 
 PREFIX = "/v1/operator/enrollment/"
 ADMIN_FILE = "admin.token"
+POLL_S = 0.25
+FAILED_POLLS_MAX = 120
+"""In a row. Some fail while a leader is elected or admin.token is replaced."""
+STAGES = {
+    "shut": "Shutting the machine out",
+    "spread": "Handing out the new secrets",
+    "switch": "Switching to them",
+    "drop": "Dropping the old ones",
+}
 DATA_DIR = Flag(
     "data-dir",
     "string",
@@ -84,6 +94,79 @@ def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
     return columnize(rows)
 
 
+def run_remove(context: Context, arguments: Sequence[str]) -> int:
+    """Remove a machine, and follow the rotation that this begins."""
+    if len(arguments) != 1:
+        return context.misused("The name of one node is needed")
+    with failing("Error", APIError):
+        begun = _ask(context, "DELETE", "machines", {"Subject": arguments[0]})
+    if exposed := begun["ExposedTokens"]:
+        context.say("A server knows every token. Replace these, then run `cluster rotate` for ca and gossip:")
+        context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
+    _follow(context, begun)
+    context.say(f"Removed {arguments[0]}")
+    return 0
+
+
+def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
+    """Begin a rotation, or find it under way, and follow it."""
+    at_most(arguments, 0)
+    with failing("Error", APIError):
+        begun = _ask(context, "POST", "rotation", {"Subject": subject})
+    _follow(context, begun)
+    context.say(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
+    return 0
+
+
+def _follow(context: Context, progress: Any) -> None:
+    """Show each stage and the machines that reach it, until there is none. Raises Failure."""
+    generation, shown = 0, set[str]()
+    while progress["Stage"]:
+        if progress["Generation"] != generation:
+            generation, shown = progress["Generation"], set()
+            context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
+        for name in (each["Name"] for each in progress["Machines"] if each["Current"] and each["Name"] not in shown):
+            shown.add(name)
+            context.say(f"    {name}")
+        context.out.flush()
+        progress = _next_progress(context)
+    for each in progress["Machines"]:
+        context.say(f"{each['Name']}: {'up' if each['Alive'] else 'away, it catches up when it returns'}")
+
+
+def _next_progress(context: Context) -> Any:
+    for _ in range(FAILED_POLLS_MAX):
+        time.sleep(POLL_S)
+        try:
+            return _ask(context, "GET", "machines")
+        except APIError as error:
+            cause = str(error)
+    raise Failure(f"The servers go on, but their progress cannot be read: {cause}")
+
+
+_GOES_ON = "The servers go on if this command is interrupted; repeated meanwhile, it shows their progress again."
+REMOVE = Command(
+    "consul cluster remove [options] NODE",
+    "Ends a machine's membership, certificate and tokens, and replaces the gossip key. For a server it also replaces "
+    f"the CA, {ADMIN_FILE} and the agents' tokens, and revokes all join tokens. {_GOES_ON}",
+    run_remove,
+    (DATA_DIR,),
+    groups="C",
+)
+ROTATE_CA = Command(
+    "consul cluster rotate ca [options]",
+    f"Replaces the agents' certificate authority and all their certificates. {_GOES_ON}",
+    partial(run_rotate, "ca"),
+    (DATA_DIR,),
+    groups="C",
+)
+ROTATE_GOSSIP = Command(
+    "consul cluster rotate gossip [options]",
+    f"Replaces the key that encrypts gossip. {_GOES_ON}",
+    partial(run_rotate, "gossip"),
+    (DATA_DIR,),
+    groups="C",
+)
 TOKEN = Command(
     "consul cluster token [options]",
     "Prints a new join token, for `agent -join-token`, alone on standard output.",

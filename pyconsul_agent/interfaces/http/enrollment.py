@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
-from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
+from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Handler, Route, by_servers
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import OperatorRequest
@@ -17,6 +17,8 @@ from pyconsul_agent.structs.methods import Method
 PREFIX = "/v1/operator/enrollment/"
 CALLS: dict[str, dict[str, Method[OperatorRequest, Any]]] = {
     "tokens": {"GET": enrollment.TOKEN_LIST, "POST": enrollment.TOKEN_CREATE, "DELETE": enrollment.TOKEN_REVOKE},
+    "machines": {"GET": enrollment.PROGRESS, "DELETE": enrollment.REMOVE},
+    "rotation": {"POST": enrollment.ROTATE},
 }
 
 
@@ -37,6 +39,8 @@ class EnrollmentEndpoints:
     def _handler(self, method: Method[OperatorRequest, Any]) -> Handler:
         async def handle(request: Request) -> Response:
             asked = decoded(request, OperatorRequest, BAD_BODY) if method.write else OperatorRequest()
+            if method is enrollment.REMOVE and asked.subject.lower() == self._defaults.node_name.lower():
+                raise bad_request("an agent cannot follow its own removal: ask that of another machine")
             reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
             return json_response(reply, request, pretty=self._defaults.pretty)
 

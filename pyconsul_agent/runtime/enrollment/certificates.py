@@ -52,6 +52,13 @@ def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Aut
     return Authority(certificate=issuing.issue(template, key), key=issuing.key_pem(key))
 
 
+def successor(new: Authority, old: Authority) -> str:
+    """The new CA, signed by the old one: for machines that know only that."""
+    root, parent = issuing.load_certificate(new.certificate), issuing.load_certificate(old.certificate)
+    validity = root.not_valid_before_utc, root.not_valid_after_utc
+    return issuing.cross_sign(root, x509.random_serial_number(), validity, issuing.load_key(old.key), parent)
+
+
 def sign(trust: Trust, role: str, key: PublicKey, ends: int) -> str:
     """A machine's certificate. Its names come from the role alone."""
     signer, name = trust.authorities[0], f"{role}.{trust.datacenter}.{trust.domain}"

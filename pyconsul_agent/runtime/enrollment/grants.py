@@ -22,6 +22,7 @@ def first_trust(datacenter: str, domain: str, founder: str, now: int, token_byte
     """Of a new cluster, whose only server has the fingerprint `founder`."""
     authority = certificates.make_authority(now - BACKDATED_S, now)
     return Trust(
+        cluster=founder,
         generation=1,
         datacenter=datacenter,
         domain=domain,

@@ -10,22 +10,30 @@ from functools import partial
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.enrollment import GENERATION_TAG, GrantReply, GrantRequest
-from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.telemetry.sparing import SparingLog
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 15.0
 LOOK_S = 5.0
 SERVERS_KEPT_MAX = 16
+
+
+def generation_of(member: Member | None) -> int:
+    """The generation that a member says it has stored; 0 if it does not say."""
+    text = "" if member is None else member.tags.get(GENERATION_TAG, "")
+    return int(text) if text.isdecimal() else 0
 
 
 class Seeds:
@@ -90,11 +98,29 @@ class Renewal:
             # A clock that is ahead finds every certificate due: it gets one for each wait, not one after the other.
             waits = is_fresh or self._holdings.renewal_in_s > 0
             wait_s = min(WAIT_S, self._holdings.renewal_in_s or self._holdings.identity.grant.lifetime_s / 4)
-            reply = await self.ask(wait_s if waits else 0.0)
+            reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
+
+    async def _wait(self, wait_s: float) -> GrantReply | None:
+        """As `ask`, but given up when gossip tells of a later generation: the asked server may be dead or removed."""
+        replies: list[GrantReply | None] = []
+        servers = [each.name for each in self._lan.members() if parse_server(each)]
+
+        async def asked() -> None:
+            replies.append(await self.ask(wait_s))
+
+        async def overtaken() -> None:
+            is_behind = False
+            while not is_behind:
+                newest = max((generation_of(self._lan.member(name)) for name in servers), default=0)
+                is_behind = newest > self._holdings.trust.generation
+                await sleep(PAUSE_S)
+
+        await together(asked(), overtaken())
+        return replies[0] if replies else await self.ask()
 
     async def ask(self, wait_s: float = 0.0) -> GrantReply | None:
         """Ask one server after the other; with `wait_s` for a later generation only. None if none answers well."""
@@ -103,13 +129,16 @@ class Renewal:
             async for host, port in addresses:
                 trust, failed = holdings.trust, partial(self._failed, endpoint(host, port))
                 request = GrantRequest(
-                    name=holdings.identity.name, generation=trust.generation, wait_ms=int(wait_s * 1000)
+                    name=holdings.identity.name,
+                    agent_token=holdings.identity.grant.agent_token,
+                    generation=trust.generation,
+                    wait_ms=int(wait_s * 1000),
                 )
                 try:
                     reply = await self._exchange.ask(
                         host, port, request,
                         authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
-                        wrong_clock=partial(self._sparing.say, self._log.error),
+                        wrong_clock=partial(self._sparing.say, self._log.error), accepts=partial(accepts_server, trust),
                     )  # fmt: skip
                 except ConsulError as error:
                     failed(error)

@@ -140,7 +140,7 @@ class Acceptor:
             raise
         if inner in (FirstByte.TLS, FirstByte.TLS_INSECURE):
             self._refused("TLS connection attempting to establish inner TLS connection", peer=peer)
-        elif inner != FirstByte.RAFT or self._may_be_peer(writer, peer):
+        elif self._may_speak(inner, writer, peer):
             return Accepted(inner, reader, writer)
         writer.close()
         return None
@@ -151,10 +151,16 @@ class Acceptor:
         protocol = RPC_PROTOCOLS.get(name or "")
         if protocol is None:
             self._refused("TLS connection without a protocol by ALPN", peer=peer)
-        elif protocol != FirstByte.RAFT or self._may_be_peer(writer, peer):
+        elif self._may_speak(protocol, writer, peer):
             return Accepted(protocol, reader, writer)
         writer.close()
         return None
+
+    def _may_speak(self, protocol: int, writer: asyncio.StreamWriter, peer: str) -> bool:
+        if not self._tls.accepts(writer):
+            self._refused("connection of a machine that was removed or is not enrolled", peer=peer)
+            return False
+        return protocol != FirstByte.RAFT or self._may_be_peer(writer, peer)
 
     def _may_be_peer(self, writer: asyncio.StreamWriter, peer: str) -> bool:
         """Whether raft is accepted: with names verified, of servers of this datacenter alone.

@@ -64,6 +64,9 @@ class ServerDialer:
                 raise dial_failure("tcp", endpoint(host, port), error) from None
             except OSError as error:
                 raise DialError(tls_reason(error)) from error
+            if not self._tls.accepts(streams[1]):
+                streams[1].transport.abort()
+                raise DialError("the server has been removed from the cluster")
             if announced == FirstByte.TLS_INSECURE:
                 return streams
         elif protocol == FirstByte.TLS_INSECURE:

@@ -11,6 +11,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
+from pyconsul_agent.runtime.enrollment.grants import token_secret
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.roll import Roll
@@ -20,6 +21,7 @@ from pyconsul_agent.structs.enrollment import (
     CLIENT,
     NODE_NAME,
     SERVER,
+    SHUT,
     AdmitRequest,
     GrantReply,
     JoinTokenInfo,
@@ -27,6 +29,7 @@ from pyconsul_agent.structs.enrollment import (
     Machine,
     OperatorRequest,
     StoredJoinToken,
+    Trust,
 )
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of
 
@@ -81,13 +84,16 @@ class Admission(Family):
         """The row to write, or the answer."""
         if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT.fullmatch(request.fingerprint)):
             return GrantReply(refusal="the node name or the key is not valid")
-        if request.fingerprint in self._rows.trust().removed:
+        trust = self._rows.trust()
+        if request.fingerprint in trust.removed:
             return REMOVED
+        if request.name.lower() in map(str.lower, trust.leaving):
+            raise RPCError(f"the removal of the earlier {request.name} has not ended yet")
         holder = self._rows.machine(request.name)
         if holder is not None and (holder.name, holder.fingerprint) == (request.name, request.fingerprint):
             return GrantReply()
         if not request.secret:
-            return GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
+            return self._returning(request, trust, holder)
         digest = digest_of(request.secret)
         token = self._rows.join_token(digest[:ID_CHARACTERS])
         if token is None or not compare_digest(token.digest, digest):
@@ -95,6 +101,15 @@ class Admission(Family):
         if refusal := self._refusal(token, request, holder):
             return GrantReply(refusal=refusal)
         return Machine(name=request.name, role=token.role, fingerprint=request.fingerprint, join_token=token.id)
+
+    def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
+        """A machine whose row a restore has taken: only servers can have made the token that belongs to its key."""
+        expected = token_secret(trust.seeds[-1], request.fingerprint).encode()
+        is_proven = trust.removal != SERVER and compare_digest(expected, request.agent_token.encode("utf-8", "replace"))
+        if not is_proven or holder or any(each.fingerprint == request.fingerprint for each in self._rows.machines()):
+            return GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
+        role = SERVER if request.fingerprint in trust.servers else CLIENT
+        return Machine(name=request.name, role=role, fingerprint=request.fingerprint)
 
     def _refusal(self, token: StoredJoinToken, request: AdmitRequest, holder: Machine | None) -> str:
         if token.ends <= self._now():
@@ -123,6 +138,8 @@ class Admission(Family):
             uses_max=request.uses,
         )
         async with self._roll.changing() as trust:
+            if (trust.stage, trust.removal) == (SHUT, SERVER):
+                raise RPCError("a server's removal is revoking all join tokens: repeat this in some seconds")
             stored = self._rows.join_tokens()
             is_full = len(stored) >= JOIN_TOKENS_MAX
             for old in stored:

@@ -84,7 +84,10 @@ class Granting:
     async def _admit(self, request: GrantRequest, fingerprint: str) -> GrantReply:
         """The leader's answer, once this server knows the machine too."""
         reply = await self._remote(
-            ADMIT, AdmitRequest(name=request.name, fingerprint=fingerprint, secret=request.secret)
+            ADMIT,
+            AdmitRequest(
+                name=request.name, fingerprint=fingerprint, secret=request.secret, agent_token=request.agent_token
+            ),
         )
         for _ in range(REPLICATION_LOOKS):
             if reply.refusal or self._role(request.name, fingerprint):

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import Row, Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Proposer
-from pyconsul_agent.structs.enrollment import SERVER, Machine, Trust
+from pyconsul_agent.structs.enrollment import SERVER, SHUT, Machine, Trust
 
 
 class Roll:
@@ -48,8 +48,11 @@ class Roll:
         if self.is_complete:
             return
         rows, own = self._rows, self._holdings
+        if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
+            await self._delete([*rows.machines(), *rows.join_tokens()])
         if rows.trust().generation < own.trust.generation:  # a new cluster, or a restored state
             await self.publish(own.trust)
+        await self._delete(self._of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
             await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint))
         trust, machines = rows.trust(), rows.machines()
@@ -59,3 +62,15 @@ class Roll:
         else:
             await self._tokens.make_true(trust, machines)
         self._completed = rows.version
+
+    def _of_removed(self, trust: Trust) -> list[Row]:
+        """Join tokens first, since a machine's row says which one it came with. A server may have seen them all."""
+        removed = set(trust.removed)
+        machines = [each for each in self._rows.machines() if each.fingerprint in removed]
+        held = {each.join_token for each in machines}
+        is_all = (trust.stage, trust.removal) == (SHUT, SERVER)
+        return [*(each for each in self._rows.join_tokens() if is_all or each.id in held), *machines]
+
+    async def _delete(self, rows: Sequence[Row]) -> None:
+        for row in rows:
+            await self._rows.delete(row)

@@ -24,7 +24,8 @@ TRUST, MACHINES, JOIN_TOKENS = (f"pyconsul-enrollment/{name}" for name in ("trus
 class Rows:
     """Reads this server's state; writes succeed on the leader."""
 
-    def __init__(self, store: Store, proposer: Proposer) -> None:
+    def __init__(self, store: Store, proposer: Proposer, cluster: str) -> None:
+        self._cluster = cluster
         self._store = store
         self._proposer = proposer
         self._trust: tuple[SystemMetadataEntry | None, Trust] = None, Trust()
@@ -35,10 +36,11 @@ class Rows:
         return self._store.generation, self._store.index(SYSTEM_METADATA)
 
     def trust(self) -> Trust:
-        """Of generation 0 while the state has none."""
+        """Of generation 0 while the state has none, or after a restore that of another cluster."""
         entry = self._store.tables.system_metadata.get(fold(TRUST))
         if entry is not self._trust[0]:
-            self._trust = entry, Trust() if entry is None else _read(Trust, entry)
+            found = Trust() if entry is None else _read(Trust, entry)
+            self._trust = entry, found if found.cluster == self._cluster else Trust()
         return self._trust[1]
 
     def machine(self, name: str) -> Machine | None:

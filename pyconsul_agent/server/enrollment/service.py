@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import reason_of
+from pyconsul_agent.errors import RPCError, reason_of
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
 from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService
@@ -14,9 +14,11 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.server.enrollment.granting import Granting
 from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Endpoint, Remote
+from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, AdmitRequest
 from pyconsul_agent.telemetry.sparing import SparingLog
 
 LOOK_S = 0.2
@@ -36,15 +38,24 @@ class EnrollmentService:
         self._lifetime_s = lifetime_s
         self._sparing = SparingLog(env.clock.monotonic)
         self._admin_token = ""
-        self._rows = rows = Rows(core.store, core.raft)
+        self._rows = rows = Rows(core.store, core.raft, holdings.trust.cluster)
         self._roll = Roll(rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, holdings)
         self._admission = Admission(
             rows, self._roll, self._log, now=lambda: holdings.now, token_bytes=env.token_bytes, is_ready=is_ready
         )
+        self._rotation = Rotation(core, rows, self._roll, holdings)
+        self._clients: tuple[object, frozenset[str]] = None, frozenset()
+
+    def is_client(self, fingerprint: str) -> bool:
+        """Whether this is the key of an enrolled client."""
+        if self._clients[0] != self._rows.version:
+            keys = frozenset(each.fingerprint for each in self._rows.machines() if each.role == CLIENT)
+            self._clients = self._rows.version, keys
+        return fingerprint in self._clients[1]
 
     def endpoints(self) -> list[Endpoint]:
         """See `Enrolling`."""
-        return self._admission.endpoints()
+        return [*self._admission.endpoints(), *self._rotation.endpoints()]
 
     def anonymous(self, others: RPCService) -> RPCService:
         """See `Enrolling`."""
@@ -62,6 +73,7 @@ class EnrollmentService:
             await sleep(LOOK_S)
             if not self._roll.is_complete:
                 await self.establish()
+            await self._rotation.advance()
 
     async def follow(self) -> None:
         """Until cancelled: take over each generation from the state, and renew this server's certificate."""
@@ -79,11 +91,26 @@ class EnrollmentService:
             await sleep(LOOK_S)
 
     async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
-        """Until cancelled: without a leader, ask the other servers, which may have a CA or a key that this one missed."""
+        """Until cancelled: without a leader, ask the other servers, which may have a later CA or gossip key."""
         while True:
             await sleep(ASK_OTHERS_S)
             if not self._core.raft.leader_address:
                 await ask_others()
+            elif self._rows.trust().generation and self._rows.machine(self._holdings.identity.name) is None:
+                await self._ask_for_row()
+
+    async def _ask_for_row(self) -> None:
+        """After the restore of a snapshot that is older than this server."""
+        own = self._holdings
+        asked = AdmitRequest(
+            name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.identity.grant.agent_token
+        )
+        try:
+            problem = (await self._remote(ADMIT, asked)).refusal
+        except RPCError as error:
+            problem = str(error)
+        if problem:
+            self._sparing.say(self._log.warn, "this server is not among the enrolled machines", error=problem)
 
     async def _write_admin_token(self) -> None:
         secret, env = token_secret(self._holdings.trust.seeds[-1], ADMIN), self._core.env

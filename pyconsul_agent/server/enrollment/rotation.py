@@ -1,0 +1,156 @@
+"""Removal of machines, and rotation of the gossip key and the CA: begun by an operator, led through by the leader."""
+
+from __future__ import annotations
+
+from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
+from pyconsul_agent.runtime.enrollment.certificates import YEAR_S, end_of
+from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.enrollment.renewal import generation_of
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.enrollment import stages
+from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs import enrollment
+from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID
+from pyconsul_agent.structs.enrollment import (
+    DROP,
+    SERVER,
+    Machine,
+    MachineProgress,
+    OperatorRequest,
+    Progress,
+    Trust,
+)
+from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.structs.raft import Suffrage
+
+STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
+"""How long a stage waits for living machines; those that miss it return by themselves."""
+AUTHORITY_LEFT_S_MIN = 2 * YEAR_S
+
+
+class Rotation(Family):
+    """Everything here is the leader's."""
+
+    def __init__(self, core: Core, rows: Rows, roll: Roll, holdings: Holdings) -> None:
+        self._raft = core.raft
+        self._lan = core.lan
+        self._store = core.store
+        self._directory = core.directory
+        self._env = core.env
+        self._log = core.log.named("enrollment")
+        self._rows = rows
+        self._roll = roll
+        self._holdings = holdings
+        self._seen = (0, 0, 0.0, 0)
+        """Term and generation, since when they last, and when the CA ends."""
+
+    @serves(enrollment.PROGRESS)
+    async def progress(self, request: OperatorRequest) -> Progress:
+        """The stage, and how far each machine is."""
+        return self._progress()
+
+    @serves(enrollment.ROTATE)
+    async def rotate(self, request: OperatorRequest) -> Progress:
+        """Begin a rotation of `gossip` or `ca`, unless that is under way."""
+        if request.subject not in ("gossip", "ca"):
+            raise RPCError("only gossip and ca can be rotated")
+        is_ca = request.subject == "ca"
+        async with self._roll.changing() as trust:
+            if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
+                if trust.removal:
+                    raise RPCError("a removal is under way: repeat this when it has ended")
+                now, token_bytes = self._holdings.now, self._env.token_bytes
+                await self._roll.publish(stages.with_new(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
+        return self._progress()
+
+    @serves(enrollment.REMOVE)
+    async def remove(self, request: OperatorRequest) -> Progress:
+        """Begin the removal of a machine, unless that is under way."""
+        async with self._roll.changing() as trust:
+            if (machine := self._rows.machine(request.subject)) is not None:
+                shut = stages.with_removed(trust, machine)
+                if machine.role == SERVER:
+                    await self._take_out_of_raft(machine)
+                await self._roll.publish(shut)
+                self._log.info("machine removed", node=machine.name, role=machine.role)
+            elif request.subject.lower() not in map(str.lower, trust.leaving):
+                raise RPCError("no machine of that name is enrolled")
+        return self._progress(with_tokens=self._rows.trust().removal == SERVER)
+
+    async def advance(self) -> None:
+        """Publish the next stage if its time has come, or begin to replace a CA that will end."""
+        trust, now = self._rows.trust(), self._env.clock.monotonic()
+        if self._seen[:2] != (self._raft.term, trust.generation):
+            self._seen = self._raft.term, trust.generation, now, end_of(trust.authorities[0].certificate)
+        since, ca_ends = self._seen[2:]
+        if trust.stage:
+            is_late = now - since > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
+            if not is_late and any(each.is_alive and not each.is_current for each in self._progress().machines):
+                return
+        elif ca_ends - self._holdings.now > AUTHORITY_LEFT_S_MIN:
+            return
+        async with self._roll.changing() as current:
+            if current.generation == trust.generation:
+                await self._publish_following(trust)
+
+    async def _publish_following(self, trust: Trust) -> None:
+        now, token_bytes = self._holdings.now, self._env.token_bytes
+        if trust.stage == DROP:  # only now a removed machine cannot contradict
+            for name in trust.leaving:
+                await self._forget(name)
+        if trust.stage:
+            following = stages.following(trust, now, token_bytes)
+        else:
+            following = stages.with_new(trust, now, token_bytes, ca=True)
+        await self._roll.publish(following)
+        self._log.info("rotation", stage=following.stage or "done")
+
+    async def _forget(self, name: str) -> None:
+        if self._lan.member(name) is None:
+            return
+        try:
+            await self._lan.force_leave(name, prune=True)
+        except NetTimeout as error:  # the others find it failed by themselves
+            self._log.warn("not all members were told of a removal", node=name, error=str(error))
+
+    async def _take_out_of_raft(self, machine: Machine) -> None:
+        """Before it is shut out, since its vote may be needed until then."""
+        servers = self._raft.configuration()[0].servers or ()
+        node = self._store.tables.nodes.get(fold(machine.name))
+        known = {each.id: self._directory.by_id(each.id) for each in servers}
+        its = [id_ for id_, info in known.items() if (info and info.name == machine.name) or (node and node.id == id_)]
+        others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
+        if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
+            raise RPCError(f"without {machine.name} there would be no quorum: add a server, or remove dead ones first")
+        if machine.fingerprint == self._holdings.fingerprint:
+            await self._raft.transfer_leadership()
+            raise NoLeader  # the call goes on to the next one
+        for id_ in its:
+            await self._raft.remove_server(id_)
+
+    def _is_alive(self, name: str) -> bool:
+        member = self._lan.member(name)
+        return member is not None and member.status is MemberStatus.ALIVE
+
+    def _progress(self, *, with_tokens: bool = False) -> Progress:
+        trust = self._rows.trust()
+        machines = tuple(
+            MachineProgress(
+                name=each.name,
+                role=each.role,
+                is_alive=self._is_alive(each.name),
+                is_current=generation_of(self._lan.member(each.name)) >= trust.generation,
+            )
+            for each in self._rows.machines()
+        )
+        tokens = self._store.tables.acl_tokens.scan() if with_tokens else ()
+        others = {
+            each.accessor_id: each.description
+            for each in tokens
+            if each.accessor_id != ANONYMOUS_ID and not is_of_enrollment(each)
+        }
+        return Progress(generation=trust.generation, stage=trust.stage, machines=machines, exposed_tokens=others)

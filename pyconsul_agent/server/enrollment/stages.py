@@ -1,0 +1,81 @@
+"""The trust from stage to stage of a rotation. Generations are counted where it is published."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
+from pyconsul_agent.structs.enrollment import DROP, SERVER, SHUT, SPREAD, SWITCH, Machine, Trust
+
+T = TypeVar("T")
+TokenBytes = Callable[[int], bytes]
+
+PENDING_MAX = 16
+"""Keys or CAs of rotations that later ones have overtaken."""
+REMOVED_MAX = 1024
+"""Beyond so many removed keys a removal is treated as a server's, after which half of them can be forgotten."""
+
+
+def with_removed(trust: Trust, machine: Machine) -> Trust:
+    """The first stage of a removal. It has no new secret, since the machine may still get to see it."""
+    _refuse_if_crowded(trust)
+    is_thorough = SERVER in (machine.role, trust.removal) or len(trust.removed) >= REMOVED_MAX
+    return replace(
+        trust,
+        servers=tuple(each for each in trust.servers if each != machine.fingerprint),
+        removed=(*trust.removed, machine.fingerprint),
+        leaving=(*trust.leaving, machine.name),
+        stage=SHUT,
+        removal=SERVER if is_thorough else machine.role,
+    )
+
+
+def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = False, ca: bool = False) -> Trust:
+    """The stage that spreads a new gossip key or CA. What an overtaken rotation was replacing is replaced anew."""
+    if gossip or len(trust.gossip_keys) > 1:
+        trust = replace(trust, gossip_keys=(*trust.gossip_keys, token_bytes(SECRET_BYTES).hex()))
+    if ca or len(trust.authorities) > 1:
+        authority = certificates.make_authority(trust.begins, now)
+        succession = (*trust.succession, certificates.successor(authority, trust.authorities[0]))
+        trust = replace(
+            trust, authorities=(*trust.authorities, authority), succession=succession[-certificates.SUCCESSION_MAX :]
+        )
+    return replace(trust, stage=SPREAD)
+
+
+def following(trust: Trust, now: int, token_bytes: TokenBytes) -> Trust:
+    """The next stage; after the last, none."""
+    of_server = trust.removal == SERVER
+    if trust.stage == SHUT:
+        seeds = (*trust.seeds, token_bytes(SECRET_BYTES).hex()) if of_server else trust.seeds
+        return with_new(replace(trust, seeds=seeds), now, token_bytes, gossip=True, ca=of_server)
+    if trust.stage == SPREAD:
+        return replace(
+            trust,
+            gossip_keys=_newest_first(trust.gossip_keys),
+            authorities=_newest_first(trust.authorities),
+            stage=SWITCH,
+        )
+    if trust.stage == SWITCH:
+        return replace(
+            trust,
+            gossip_keys=trust.gossip_keys[:1],
+            authorities=trust.authorities[:1],
+            seeds=trust.seeds[-1:],
+            stage=DROP,
+        )
+    removed = trust.removed[-REMOVED_MAX // 2 :] if of_server else trust.removed
+    return replace(trust, removed=removed, leaving=(), stage="", removal="")
+
+
+def _newest_first(some: tuple[T, ...]) -> tuple[T, ...]:
+    return some[-1], *some[:-1]
+
+
+def _refuse_if_crowded(trust: Trust) -> None:
+    if len(trust.gossip_keys) >= PENDING_MAX:
+        raise RPCError("too many removals are under way: repeat this when they have ended")

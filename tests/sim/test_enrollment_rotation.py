@@ -1,0 +1,241 @@
+"""Rotations fail no request and strand nobody; a removed machine stays out, whatever it holds."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.pem import certificates as der_of
+from pyconsul_agent.env.tls import AgentTLS, Issued, TLSSettings, load_contexts
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment.renewal import Renewal
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.structs.enrollment import Authority, Trust
+from pyconsul_agent.wire.netrpc import FirstByte
+from tests.sim.enrollment_support import ROUTES, YEAR_S, simulate
+
+
+def secrets(site, node):
+    trust = site.grant(node)["Trust"]
+    return {"gossip": trust["GossipKeys"], "ca": [each["Certificate"] for each in trust["Authorities"]]}
+
+
+async def rotate(site, subject):
+    await site.ok(f"POST {ROUTES}rotation", {"Subject": subject})
+
+
+async def remove(site, name, at=None):
+    return await site.ok(f"DELETE {ROUTES}machines", {"Subject": name}, at=at)
+
+
+async def connect(site, server, trust, certificate, key):
+    """The reader of a connection to a server port with this certificate."""
+    authorities = der_of("".join(each.certificate for each in trust.authorities))
+    issued = Issued(der_of(certificate), key, authorities, True)
+    contexts = load_contexts(site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued=issued)
+    dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
+    return await dialer.open(FirstByte.CONSUL, server.ip, 8300)
+
+
+async def is_cut(streams):
+    try:
+        async with asyncio.timeout(1):
+            return await streams[0].read() == b""
+    except TimeoutError:
+        return False
+    except OSError:
+        return True
+
+
+@pytest.fixture
+def stubborn(monkeypatch):
+    """Agents go on when they are told of their removal, as a stolen one would."""
+    init = Renewal.__init__
+    monkeypatch.setattr(Renewal, "__init__", lambda self, *more: init(self, *more[:-1], lambda error: None))
+
+
+@pytest.mark.parametrize("subject", ["gossip", "ca"])
+def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject):
+    async def scenario(site):
+        nodes = await site.whole()
+        before, token, logged = secrets(site, nodes[0]), await site.token(), len(site.log)
+        await rotate(site, subject)
+        await rotate(site, subject)
+        for _ in range(25):
+            await asyncio.sleep(0.2)
+            for node in nodes:
+                await site.ok("PUT /v1/kv/a", "1", at=node)
+        await site.settled(1)
+        for node in nodes:
+            after = secrets(site, node)
+            assert [name for name in after if after[name] != before[name]] == [subject]
+            assert after == secrets(site, nodes[0]) and len(after[subject]) == 1
+        assert [line for line in site.log[logged:] if "[ERROR]" in line or "[WARN]" in line] == []
+        await site.join(token)
+
+    simulate(scenario)
+
+
+def test_machines_that_missed_rotations_return_even_where_the_quorum_needs_them():
+    async def scenario(site):
+        first, second, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
+        third.kill()
+        client.kill()
+        await asyncio.sleep(15)
+        for subject in ("ca", "gossip", "ca"):
+            await rotate(site, subject)
+            await site.settled()
+        first.kill()
+        second.kill()
+        site.jump(YEAR_S)
+        for node in (client, third, second):
+            node.start()
+        await site.serving(second, third, client)
+        assert secrets(site, client) == secrets(site, third) == secrets(site, second)
+
+    simulate(scenario)
+
+
+def test_the_next_leader_finishes_a_rotation():
+    async def scenario(site):
+        nodes = await site.whole()
+        before, leader = secrets(site, nodes[0]), site.cluster.leader
+        await rotate(site, "ca")
+        leader.kill(power_loss=True)
+        await site.settled()
+        leader.start()
+        await site.serving(*nodes)
+        assert secrets(site, leader) == secrets(site, nodes[3]) != before
+
+    simulate(scenario)
+
+
+def test_the_ca_is_replaced_before_its_end_again_and_again():
+    async def scenario(site):
+        server = await site.found()
+        client = await site.join(await site.token())
+        seen = secrets(site, client)["ca"]
+        for _ in range(2):
+            site.jump(3 * YEAR_S + 86400)
+            await asyncio.sleep(10)
+            await site.serving(server, client)
+            seen += secrets(site, client)["ca"]
+        assert len({certificates.fingerprint_of(Authority(certificate=each)) for each in seen}) == len(seen) == 3
+
+    simulate(scenario)
+
+
+def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubborn):
+    async def scenario(site):
+        server = await site.found()
+        token = await site.token()
+        client, other = await site.join(token), await site.join(await site.token())
+        grant, key = stored_identity(site.files(client), DATA_DIR).grant, site.read(client, "enrollment.key")
+        archive = await site.snapshot()
+        connection = await connect(site, server, grant.trust, grant.certificate, key)
+        assert not await is_cut(connection)
+        await remove(site, "n2")
+        assert await is_cut(connection)
+        await site.settled(10)
+        assert not set(secrets(site, other)["gossip"]) & set(secrets(site, client)["gossip"])
+        await asyncio.sleep(20)
+        assert "n2" not in server.statuses() and await site.ok("GET /v1/catalog/node/n2") is None
+        assert "was revoked" in await site.refusal(site.add(token))
+        await site.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(20)
+        assert await is_cut(await connect(site, server, grant.trust, grant.certificate, key))
+        assert (await site.said("GET /v1/acl/token/self", token=grant.agent_token))[0] == 403
+        assert "was revoked" in await site.refusal(site.add(token))
+        await site.serving(other)
+
+    simulate(scenario)
+
+
+def test_a_removed_machine_stops_and_its_name_is_free_again():
+    async def scenario(site):
+        await site.found()
+        client = await site.join(await site.token())
+        await remove(site, "n2")
+        await site.join(await site.token(), name="n2")
+        assert client.exit_codes == [1]
+        assert "this machine was removed from the cluster" in await site.refusal(client)
+
+    simulate(scenario)
+
+
+def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubborn):
+    async def scenario(site):
+        first, second, third, client = await site.whole()
+        assert site.cluster.leader is first
+        own = await site.ok("PUT /v1/acl/token", {"Description": "of the operator"})
+        admin, token, old = site.admin, await site.token("server"), stored_identity(site.files(first), DATA_DIR).grant
+        old_agent_token, key = site.grant(client)["AgentToken"], issuing.make_key()
+        forged = [
+            (old.trust, certificates.sign(old.trust, role, key.public_key(), old.ends), issuing.key_pem(key))
+            for role in ("server", "client")
+        ]
+        opened = [await connect(site, second, *each) for each in forged]
+        begun = await remove(site, "n1", at=second)
+        assert begun["ExposedTokens"] == {own["AccessorID"]: "of the operator"}
+        assert [await is_cut(each) for each in opened] == [True, True]
+        await site.settled(15)
+        await asyncio.sleep(30)
+        new = stored_identity(site.files(second), DATA_DIR).grant.trust
+        seen = site.read(first, "enrollment.json") + "".join(
+            row.value for row in first.server._core.store.tables.system_metadata.scan()
+        )
+        assert [each for each in (*new.gossip_keys, *new.seeds, new.authorities[0].key[40:80]) if each in seen] == []
+        for _, certificate, pem in forged:
+            assert await is_cut(await connect(site, second, new, certificate, pem))
+        for secret in (admin, old_agent_token, old.dns_token):
+            assert (await site.said("GET /v1/acl/token/self", token=secret))[0] == 403
+        assert len((await site.ok("GET /v1/operator/raft/configuration"))["Servers"]) == 2
+        assert "was revoked" in await site.refusal(site.add(token, retry_join=[second.ip]))
+        await site.serving(second, third, client)
+
+    simulate(scenario)
+
+
+def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
+    async def scenario(site):
+        _, _, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
+        third.kill()
+        await asyncio.sleep(15)
+        for name, cause in (("n2", "no quorum"), ("n9", "no machine of that name"), ("n4", "its own removal")):
+            assert cause in (await site.said(f"DELETE {ROUTES}machines", {"Subject": name}, at=client))[1]
+        await remove(site, "n3")
+        await site.settled()
+        await site.join(await site.token("server"), name="n3")
+        await asyncio.sleep(25)
+        assert await site.voters() == ["n1", "n2", "n3"]
+
+    simulate(scenario)
+
+
+def test_machines_that_are_younger_than_a_restored_snapshot_stay_members():
+    async def scenario(site):
+        await site.found()
+        archive = await site.snapshot()
+        nodes = [await site.join(await site.token(role)) for role in ("server", "client")]
+        await rotate(site, "ca")
+        await site.settled()
+        await site.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(45)
+        for node in nodes:
+            assert (await site.said("GET /v1/acl/token/self", token=site.grant(node)["AgentToken"]))[0] == 200
+
+    simulate(scenario)
+
+
+def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
+    authority, key, forged_key = certificates.make_authority(0, 1), issuing.make_key(), issuing.make_key()
+    trust = Trust(datacenter="dc1", domain="consul", authorities=(authority,))
+    own = certificates.sign(trust, "client", key.public_key(), 9)
+    posing = replace(trust, authorities=(Authority(certificate=own, key=issuing.key_pem(key)),))
+    (forged,) = der_of(certificates.sign(posing, "server", forged_key.public_key(), 9))
+    known = [certificates.fingerprint_of(authority)]
+    assert certificates.is_vouched_for(der_of(own)[0], [authority.certificate], known)
+    assert not certificates.is_vouched_for(forged, [authority.certificate, own], known)
