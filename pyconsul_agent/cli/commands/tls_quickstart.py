@@ -8,10 +8,12 @@ import shlex
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from pyconsul_agent.cli.certificates import Pair, Refused, make_authority, sign
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.env.pem import plain_text
 
 AUTHORITY_DAYS = 1825
 KINDS = ("server", "client", "cli")
@@ -51,7 +53,9 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
         authority = (
             _old_authority(folder) if renew else make_authority(days=AUTHORITY_DAYS, domain=context.text("domain"))
         )
-        made = {kind: _signed(context, kind, authority) for kind in KINDS}
+        names = _names(context, folder / "server" / CERTIFICATE)
+        made = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in KINDS}
+        ends, authority_ends = _end(made["server"][0]), _end(authority[0])
         if not renew:
             _write_authority(folder / "ca", authority)
         for kind, pair in made.items():
@@ -60,13 +64,47 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(str(error))
     except OSError as error:
         return context.complain(f"open {error.filename}: {(error.strerror or '').lower()}")
-    ends = datetime.date.today() + datetime.timedelta(days=context.number("days"))
-    context.say(_summary(folder, Path(context.text("installed")) if context.text("installed") else None, ends))
+    installed = Path(context.text("installed")) if context.text("installed") else None
+    context.say(_renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date()))
+    if ends == authority_ends:
+        context.say("That is when their authority ends: replace it before (docs/tls.md#replacing-the-authority).")
     return 0
 
 
 def _old_authority(folder: Path) -> Pair:
-    return (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
+    certificate, key = (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
+    if (ends := _end(certificate)) <= datetime.datetime.now(datetime.UTC):
+        raise Refused(f"the authority ended on {ends.date()}: make a new folder, without -renew")
+    return certificate, key
+
+
+def _end(certificate: bytes) -> datetime.datetime:
+    from pyconsul_agent.env.issuing import load_certificate
+
+    return load_certificate(plain_text(certificate)).not_valid_after_utc.astimezone()
+
+
+def _names(context: Context, earlier: Path) -> dict[str, Any]:
+    """The arguments of `sign`: as the flags say, and where they are silent as in the `earlier` server certificate."""
+    from cryptography import x509
+
+    from pyconsul_agent.env.issuing import extension, load_certificate
+
+    flags = {"datacenter": "dc", "domain": "domain", "dns": "additional-dnsname", "addresses": "additional-ipaddress"}
+    names: dict[str, Any] = {key: context.values[flag] or "" for key, flag in flags.items()}
+    if earlier.exists():
+        found = load_certificate(plain_text(earlier.read_bytes()))
+        own = found.subject.rfc4514_string().removeprefix("CN=")
+        others = extension(found, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
+        datacenter, _, domain = own.removeprefix("server.").partition(".")
+        kept = {
+            "datacenter": datacenter,
+            "domain": domain,
+            "dns": [each for each in others.get_values_for_type(x509.DNSName) if each not in (own, "localhost")],
+            "addresses": [each for each in map(str, others.get_values_for_type(x509.IPAddress)) if each != "127.0.0.1"],
+        }
+        names |= {key: value for key, value in kept.items() if flags[key] not in context.given}
+    return names
 
 
 def _write_authority(folder: Path, authority: Pair) -> None:
@@ -74,14 +112,6 @@ def _write_authority(folder: Path, authority: Pair) -> None:
     folder.mkdir(mode=0o700)
     _write(folder / KEY, authority[1], 0o600)
     _write(folder / AUTHORITY, authority[0], 0o644)
-
-
-def _signed(context: Context, kind: str, authority: Pair) -> Pair:
-    return sign(
-        kind, *authority,
-        days=context.number("days"), datacenter=context.text("dc"), domain=context.text("domain"),
-        dns=context.several("additional-dnsname"), addresses=context.several("additional-ipaddress"),
-    )  # fmt: skip
 
 
 def _write_kind(context: Context, folder: Path, kind: str, ca: bytes, pair: Pair) -> None:
@@ -95,7 +125,7 @@ def _write_kind(context: Context, folder: Path, kind: str, ca: bytes, pair: Pair
     if kind == "cli":
         quoted = {name: shlex.quote(path) for name, path in places.items()}
         _write(folder / "env", VARIABLES.format(here=shlex.quote(str(folder / "env")), **quoted).encode(), 0o644)
-    else:
+    elif context.text("installed") or not (folder / "tls.hcl").exists():  # a renewal leaves the settings alone
         quoted = {name: _hcl(path) for name, path in places.items()}
         _write(folder / "tls.hcl", SETTINGS.format(**quoted).encode(), 0o644)
 
@@ -116,6 +146,12 @@ def _write(path: Path, data: bytes, mode: int) -> None:
     except BaseException:
         os.unlink(temporary)
         raise
+
+
+def _renewed(folder: Path, ends: datetime.date) -> str:
+    return f"""\
+New certificates are in {folder}/server, client and cli; the agents' settings are as they were.
+Copied over the old ones, they are taken while the agents run. They end on {ends}."""
 
 
 def _summary(folder: Path, installed: Path | None, ends: datetime.date) -> str:
@@ -147,6 +183,6 @@ QUICKSTART = Command(
         Flag("domain", "string", "Domain of the cluster.", "consul"),
         Flag("installed", "string", "Folder in which the agents will find their files; unset, where they are made."),
         Flag("out", "string", "Folder to make.", "consul-tls"),
-        Flag("renew", "bool", "Make new certificates of the authority that is there."),
+        Flag("renew", "bool", "Make new certificates of the authority that is there, with the same names and places."),
     ),
 )  # fmt: skip

@@ -5,8 +5,10 @@ import os
 import stat
 
 import pytest
+from cryptography import x509
 
 from pyconsul_agent.app.settings import tls_settings
+from pyconsul_agent.cli.certificates import make_authority
 from pyconsul_agent.cli.http_api import api_of
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.configure import configure
@@ -112,3 +114,35 @@ def test_an_authority_that_was_saved_as_utf_16_still_signs(made):
     before = contexts(made / "server").rpc_certificate
     assert quickstart("-dc=dc7", "-renew")[::2] == (0, "")
     assert contexts(made / "server").rpc_certificate != before
+
+
+def test_a_renewal_keeps_the_names_and_the_places_of_the_files(tmp_path, monkeypatch):
+    def state():
+        folders = [tmp_path / "consul-tls" / kind for kind in ("server", "client")]
+        found = [x509.load_pem_x509_certificate((folder / "cert.pem").read_bytes()) for folder in folders]
+        names = [each.extensions.get_extension_for_class(x509.SubjectAlternativeName).value for each in found]
+        return names, [(folder / "tls.hcl").read_text() for folder in folders]
+
+    monkeypatch.chdir(tmp_path)
+    more = "-additional-dnsname=a.example", "-additional-ipaddress=10.0.0.1"
+    assert quickstart("-dc=dc7", "-domain=corp.example", "-installed=/etc/tls", *more)[0] == 0
+    before = state()
+    assert quickstart("-renew")[0] == 0
+    assert state() == before
+    assert quickstart("-renew", "-additional-dnsname=b.example", "-installed=/opt/tls")[0] == 0
+    names, settings = state()
+    assert names[0].get_values_for_type(x509.DNSName) == ["b.example", "server.dc7.corp.example", "localhost"]
+    assert "/opt/tls/cert.pem" in settings[0]
+
+
+def test_a_renewal_names_the_end_of_the_authority_and_refuses_one_that_has_ended(made):
+    def renewed(days):
+        certificate, key = make_authority(days=days, domain="consul")
+        (made / "ca/ca.pem").write_bytes(certificate)
+        (made / "ca/key.pem").write_bytes(key)
+        return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.astimezone(), *quickstart("-renew")
+
+    ends, code, out, _ = renewed(40)
+    assert code == 0 and f"They end on {ends.date()}" in out and "when their authority ends" in out
+    ends, code, _, err = renewed(0)
+    assert code == 1 and f"the authority ended on {ends.date()}" in err
