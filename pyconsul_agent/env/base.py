@@ -330,11 +330,16 @@ class Env:
 
     def uuid(self) -> str:
         """A random UUID, lower case, of the operating system's randomness."""
-        raw = bytearray(self.token_bytes(16))
-        raw[6] = raw[6] & 0x0F | 0x40
-        raw[8] = raw[8] & 0x3F | 0x80
-        text = raw.hex()
-        return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
+        return uuid_of(self.token_bytes(16))
+
+
+def uuid_of(data: bytes) -> str:
+    """16 bytes as a UUID of version 4, lower case."""
+    raw = bytearray(data)
+    raw[6] = raw[6] & 0x0F | 0x40
+    raw[8] = raw[8] & 0x3F | 0x80
+    text = raw.hex()
+    return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
 # --- asyncio streams over any Net -----------------------------------------------------------------------------

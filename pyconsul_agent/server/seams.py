@@ -143,6 +143,9 @@ class Enrolling(Protocol):
     def anonymous(self, others: RPCService) -> RPCService:
         """What answers callers without a certificate, in front of `others`."""
 
+    def is_leaving(self, name: str) -> bool:
+        """Whether the removal of this machine is under way."""
+
     async def establish(self) -> None:
         """What a new leader writes before it answers."""
 

@@ -1,6 +1,7 @@
 """Rotations fail no request and strand nobody; a removed machine stays out, whatever it holds."""
 
 import asyncio
+import contextlib
 from dataclasses import replace
 
 import pytest
@@ -13,9 +14,12 @@ from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.enrollment import Authority, Trust
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.enrollment_support import ROUTES, YEAR_S, simulate
+
+SEEDS = (1, 2)
 
 
 def secrets(site, node):
@@ -139,7 +143,8 @@ def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubbo
         assert not await is_cut(connection)
         await remove(site, "n2")
         assert await is_cut(connection)
-        await site.settled(10)
+        await site.settled(20)
+        assert "n2" not in server.statuses()
         assert not set(secrets(site, other)["gossip"]) & set(secrets(site, client)["gossip"])
         await asyncio.sleep(20)
         assert "n2" not in server.statuses() and await site.ok("GET /v1/catalog/node/n2") is None
@@ -181,7 +186,10 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
         begun = await remove(site, "n1", at=second)
         assert begun["ExposedTokens"] == {own["AccessorID"]: "of the operator"}
         assert [await is_cut(each) for each in opened] == [True, True]
-        await site.settled(15)
+        assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
+        await site.settled(20)
+        assert "n1" not in site.cluster.leader.statuses()
+        assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
         await asyncio.sleep(30)
         new = stored_identity(site.files(second), DATA_DIR).grant.trust
         seen = site.read(first, "enrollment.json") + "".join(
@@ -239,3 +247,36 @@ def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
     known = [certificates.fingerprint_of(authority)]
     assert certificates.is_vouched_for(der_of(own)[0], [authority.certificate], known)
     assert not certificates.is_vouched_for(forged, [authority.certificate, own], known)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_after_crashes_cuts_and_years_amid_rotations_all_return_but_the_removed(seed, stubborn):
+    async def scenario(site):
+        nodes = await site.whole(enrollment={"certificate_ttl": "30s"}, autopilot={"cleanup_dead_servers": False})
+        removed, draw = await site.join(await site.token()), site.world.random
+        await remove(site, removed.name)
+        for _ in range(10):
+            node = draw.choice(nodes)
+            if site.cluster.leader:
+                with contextlib.suppress(NoAnswer):  # a leader that is cut off
+                    await site.said(f"POST {ROUTES}rotation", {"Subject": draw.choice(["ca", "gossip"])})
+            await asyncio.sleep(draw.uniform(0, 1.5))
+            match draw.choice(["crash", "cut", "years", "heal"]):
+                case "crash":
+                    node.kill(power_loss=True)
+                case "cut":
+                    site.cluster.isolate(node)
+                case "years":
+                    site.jump(2 * YEAR_S)
+                case "heal":
+                    site.cluster.heal()
+            await asyncio.sleep(draw.uniform(0, 12))
+        site.cluster.heal()
+        await asyncio.sleep(60)
+        await site.settled(200)
+        await site.serving(*nodes)
+        assert all(site.is_current(node) for node in nodes)
+        assert len({tuple(secrets(site, node)["gossip"]) for node in nodes}) == 1
+        assert all(node.statuses().get(removed.name) != "alive" for node in nodes)
+
+    simulate(scenario, seed)

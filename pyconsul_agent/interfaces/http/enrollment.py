@@ -9,21 +9,16 @@ from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
-from pyconsul_agent.interfaces.http.server.routes import Handler, Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.methods import Method
 
 PREFIX = "/v1/operator/enrollment/"
-CALLS: dict[str, dict[str, Method[OperatorRequest, Any]]] = {
-    "tokens": {"GET": enrollment.TOKEN_LIST, "POST": enrollment.TOKEN_CREATE, "DELETE": enrollment.TOKEN_REVOKE},
-    "machines": {"GET": enrollment.PROGRESS, "DELETE": enrollment.REMOVE},
-    "rotation": {"POST": enrollment.ROTATE},
-}
 
 
 class EnrollmentEndpoints:
-    """Each route is one call, whose request is the body."""
+    """The handlers. Each is one call of the leader."""
 
     def __init__(self, delegate: Delegate, defaults: Defaults) -> None:
         self._delegate = delegate
@@ -32,16 +27,42 @@ class EnrollmentEndpoints:
     def routes(self) -> list[Route]:
         access = by_servers("acl:write")
         return [
-            Route(PREFIX + name, tuple((verb, self._handler(method)) for verb, method in calls.items()), access)
-            for name, calls in CALLS.items()
+            Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
+            Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
+            Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
         ]
 
-    def _handler(self, method: Method[OperatorRequest, Any]) -> Handler:
-        async def handle(request: Request) -> Response:
-            asked = decoded(request, OperatorRequest, BAD_BODY) if method.write else OperatorRequest()
-            if method is enrollment.REMOVE and asked.subject.lower() == self._defaults.node_name.lower():
-                raise bad_request("an agent cannot follow its own removal: ask that of another machine")
-            reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
-            return json_response(reply, request, pretty=self._defaults.pretty)
+    async def machines(self, request: Request) -> Response:
+        """On an enrolled agent: the machines, and how far a rotation is."""
+        return await self._answer(request, enrollment.PROGRESS, OperatorRequest())
 
-        return handle
+    async def remove(self, request: Request) -> Response:
+        """On an enrolled agent: begin the removal of the machine that `Subject` names."""
+        asked = _body(request)
+        if asked.subject.lower() == self._defaults.node_name.lower():
+            raise bad_request("an agent cannot follow its own removal: ask that of another machine")
+        return await self._answer(request, enrollment.REMOVE, asked)
+
+    async def rotate(self, request: Request) -> Response:
+        """On an enrolled agent: begin the rotation of `Subject`, which is `ca` or `gossip`."""
+        return await self._answer(request, enrollment.ROTATE, _body(request))
+
+    async def tokens(self, request: Request) -> Response:
+        """On an enrolled agent: the join tokens that have not expired, without their secrets."""
+        return await self._answer(request, enrollment.TOKEN_LIST, OperatorRequest())
+
+    async def create(self, request: Request) -> Response:
+        """On an enrolled agent: a new join token for the role `Subject`, with `TTL` in seconds and `Uses`."""
+        return await self._answer(request, enrollment.TOKEN_CREATE, _body(request))
+
+    async def revoke(self, request: Request) -> Response:
+        """On an enrolled agent: revoke the join token whose ID is `Subject`."""
+        return await self._answer(request, enrollment.TOKEN_REVOKE, _body(request))
+
+    async def _answer(self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest) -> Response:
+        reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
+        return json_response(reply, request, pretty=self._defaults.pretty)
+
+
+def _body(request: Request) -> OperatorRequest:
+    return decoded(request, OperatorRequest, BAD_BODY)

@@ -57,7 +57,7 @@ class Exchange:
         request: GrantRequest,
         *,
         authorities: Collection[str],
-        wrong_clock: Callable[[str], None],
+        wrong_clock: Callable[[str], object],
         accepts: Callable[[str], bool] = lambda server: True,
     ) -> GrantReply:
         """The reply of a server that one of these `authorities` vouches for. Raises Unfit or another ConsulError.

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hmac
-import uuid
 from collections.abc import Callable
 from dataclasses import replace
 
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
+
 from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import uuid_of
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.runtime.enrollment.certificates import PublicKey
 from pyconsul_agent.structs.enrollment import SERVER, Authority, Grant, Trust
 
 SECRET_BYTES = 32
@@ -37,9 +38,7 @@ def first_trust(datacenter: str, domain: str, founder: str, now: int, token_byte
 
 def token_secret(seed: str, purpose: str) -> str:
     """The secret of an ACL token."""
-    return str(
-        uuid.UUID(bytes=hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16], version=4)
-    )
+    return uuid_of(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
 
 
 def make_grant(trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int) -> Grant:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
+
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, RPCError
@@ -61,7 +63,7 @@ class Granting:
             raise RPCError(str(error)) from None
         return msgpack.encode(await self._reply(request, key))
 
-    async def _reply(self, request: GrantRequest, key: certificates.PublicKey) -> GrantReply:
+    async def _reply(self, request: GrantRequest, key: PublicKey) -> GrantReply:
         own, fingerprint = self._holdings, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
             return REMOVED

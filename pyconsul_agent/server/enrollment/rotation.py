@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.runtime.enrollment.certificates import YEAR_S, end_of
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
@@ -29,6 +30,7 @@ from pyconsul_agent.structs.raft import Suffrage
 
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for living machines; those that miss it return by themselves."""
+FORGOTTEN_LOOK_S = 0.2
 AUTHORITY_LEFT_S_MIN = 2 * YEAR_S
 
 
@@ -93,15 +95,16 @@ class Rotation(Family):
                 return
         elif ca_ends - self._holdings.now > AUTHORITY_LEFT_S_MIN:
             return
+        if trust.stage == DROP:  # only now a removed machine cannot contradict
+            for name in trust.leaving:
+                await self._forget(name)
+            await self._until_forgotten(trust.leaving)
         async with self._roll.changing() as current:
             if current.generation == trust.generation:
                 await self._publish_following(trust)
 
     async def _publish_following(self, trust: Trust) -> None:
         now, token_bytes = self._holdings.now, self._env.token_bytes
-        if trust.stage == DROP:  # only now a removed machine cannot contradict
-            for name in trust.leaving:
-                await self._forget(name)
         if trust.stage:
             following = stages.following(trust, now, token_bytes)
         else:
@@ -116,6 +119,12 @@ class Rotation(Family):
             await self._lan.force_leave(name, prune=True)
         except NetTimeout as error:  # the others find it failed by themselves
             self._log.warn("not all members were told of a removal", node=name, error=str(error))
+
+    async def _until_forgotten(self, names: tuple[str, ...]) -> None:
+        """Gossip prunes a member that it took for alive only after some seconds."""
+        deadline = self._env.clock.monotonic() + REMOVAL_STAGE_S_MAX
+        while any(map(self._lan.member, names)) and self._env.clock.monotonic() < deadline:
+            await sleep(FORGOTTEN_LOOK_S)
 
     async def _take_out_of_raft(self, machine: Machine) -> None:
         """Before it is shut out, since its vote may be needed until then."""

@@ -62,6 +62,10 @@ class EnrollmentService:
         clock = self._core.env.clock
         return Granting(self._holdings, self._rows, self._remote, clock, others, lifetime_s=self._lifetime_s)
 
+    def is_leaving(self, name: str) -> bool:
+        """See `Enrolling`."""
+        return name in self._rows.trust().leaving
+
     async def establish(self) -> None:
         """See `Enrolling`."""
         async with self._roll.changing():

@@ -57,7 +57,10 @@ class Reconciler:
         members: Callable[[], Sequence[Member]],
         now: Callable[[], float] = lambda: 0.0,
         measure: Measure = unmeasured,
+        is_removed: Callable[[str], bool] = lambda name: False,
     ) -> None:
+        """`is_removed` tells the members that enrollment is removing: they are not taken in again."""
+        self._is_removed = is_removed
         self._now = now
         self._measure = measure
         self._store = store
@@ -148,6 +151,8 @@ class Reconciler:
     # --- alive ------------------------------------------------------------------------------------------------
 
     async def _alive(self, member: Member) -> None:
+        if self._is_removed(member.name):
+            return
         server = parse_server(member)
         service = None
         if server is not None:
