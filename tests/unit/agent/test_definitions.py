@@ -27,7 +27,7 @@ class OneFile:
         return False
 
     def exists(self, path):
-        return True
+        return not path.endswith("/enrollment.json")
 
     def read(self, path, *, bytes_max):
         return self.content

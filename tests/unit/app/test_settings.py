@@ -15,13 +15,14 @@ from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import CATALOG_LIST_NODES
 from pyconsul_agent.structs.requests import DCSpecificRequest, IndexedNodes
+from tests.support.memory_files import MemoryFiles
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
 
 
 def options(*, hcl=(), **flags):
     flags = {"data_dir": "/d", **flags}
-    return configure(Sources(flags=flags, fragments=hcl), files=None, interfaces=INTERFACES, hostname="host1")
+    return configure(Sources(flags=flags, fragments=hcl), files=MemoryFiles(), interfaces=INTERFACES, hostname="host1")
 
 
 # --- allowed networks ----------------------------------------------------------------------------------------------

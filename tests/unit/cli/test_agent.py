@@ -365,6 +365,12 @@ def test_a_client_agent_imports_no_server():
     assert imported_by("pyconsul_agent.app.process", of_servers) == []
 
 
+def test_a_plain_start_imports_nothing_of_enrollment():
+    names = ("config.enrolled", "structs.enrollment", "runtime.enrollment", "server.enrollment", "wire.join_token")
+    modules = "pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process, pyconsul_agent.server.node"
+    assert imported_by(modules, {f"pyconsul_agent.{name}" for name in names}) == []
+
+
 def imported_by(modules, candidates):
     script = f"import sys, {modules}; print(*(set(sys.argv[1:]) & set(sys.modules)))"
     command = [sys.executable, "-c", script, *candidates]

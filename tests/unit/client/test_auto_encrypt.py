@@ -21,6 +21,7 @@ from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.connect_ca import CARoot, CASignRequest, IndexedCARoots, IssuedCert, SignedResponse
 from pyconsul_agent.wire import msgpack
 from tests.support.certificates import Authority, p256_key
+from tests.support.memory_files import MemoryFiles
 from tests.support.memory_net import run
 from tests.unit.config.tls_support import INTERFACES
 from tests.unit.runtime.rpc_tls_support import CA, FILES, VERIFIED, leader_of
@@ -187,5 +188,5 @@ def test_who_answers_first_is_not_trusted_for_that():
 def test_what_it_needs_is_said_at_the_start(keys, text):
     sources = Sources(flags={"data_dir": "/d"}, fragments=[keys, "auto_encrypt { tls = true }"])
     with pytest.raises(ConfigError) as raised:
-        configure(sources, files=None, interfaces=INTERFACES, hostname="h")
+        configure(sources, files=MemoryFiles(), interfaces=INTERFACES, hostname="h")
     assert text in str(raised.value)

@@ -127,6 +127,9 @@ def nested(key, value):
 
 
 class Folders:
+    def exists(self, path):
+        return False
+
     def is_dir(self, path):
         return True
 

@@ -8,6 +8,7 @@ from pyconsul_agent.config.banner import banner
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.errors import ConfigError
+from tests.support.memory_files import MemoryFiles
 from tests.unit.config.tls_support import INTERFACES
 
 FILES = {"ca_file": "ca.pem", "cert_file": "server.pem", "key_file": "server-key.pem"}
@@ -15,7 +16,7 @@ FILES = {"ca_file": "ca.pem", "cert_file": "server.pem", "key_file": "server-key
 
 def options(**keys):
     sources = Sources(flags={"data_dir": "/d"}, fragments=[f"{name} = {_hcl(value)}" for name, value in keys.items()])
-    return configure(sources, files=None, interfaces=INTERFACES, hostname="h")
+    return configure(sources, files=MemoryFiles(), interfaces=INTERFACES, hostname="h")
 
 
 def _hcl(value):

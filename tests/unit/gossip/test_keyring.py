@@ -24,6 +24,7 @@ from pyconsul_agent.structs.requests import KeyringRequest, KeyringResponses
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire import msgpack
 from tests.support.loops import run_sim
+from tests.support.memory_files import MemoryFiles
 from tests.support.raft_cluster import Recorder
 
 ONE, TWO, THREE = (bytes([number]) * 16 for number in (1, 2, 3))
@@ -83,7 +84,7 @@ def test_keyring_directory_follows_data_dir_and_disable_keyring_file():
     def options(**flags):
         addresses = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
         sources = Sources(flags={"data_dir": "/d", **flags})
-        return configure(sources, files=None, interfaces=addresses, hostname="h")
+        return configure(sources, files=MemoryFiles(), interfaces=addresses, hostname="h")
 
     assert server_config(options(), "id").keyring_dir == client_config(options(), "id").keyring_dir == "/d/serf"
     assert server_config(options(disable_keyring_file=True), "id").keyring_dir == ""

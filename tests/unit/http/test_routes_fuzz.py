@@ -17,6 +17,7 @@ from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream
+from tests.support.memory_files import MemoryFiles
 
 LEADER, FOLLOWER, CLIENT = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 NEVER = ("/v1/agent/leave", "/v1/agent/monitor", "/v1/agent/metrics/stream", "/v1/snapshot", "/v1/agent/join/")
@@ -107,7 +108,7 @@ class Cluster:
         flags = {"bind_addr": ip, "client_addr": ip, "data_dir": "/d", "ports": {"http": 8500, "grpc": -1},
                  "telemetry": {"prometheus_retention_time": "60s"}, "ui_config": {"enabled": True},
                  "enable_debug": True, "performance": {"raft_multiplier": 1}, **flags}  # fmt: skip
-        options = configure(Sources(flags=flags), files=None, interfaces=interfaces, hostname=name)
+        options = configure(Sources(flags=flags), files=MemoryFiles(), interfaces=interfaces, hostname=name)
         self.env = env = make_env(self.world, self.world.host(ip))
         logs = LogStream(write=self._line, wall_ns=env.clock.wall_ns)
         worker = env.blocking.worker("raft")
