@@ -45,7 +45,10 @@ def test_a_cluster_returns_after_years_switched_off(years):
             node.kill(power_loss=True)
             node.init, node.join_token = False, None
         site.jump(years * YEAR_S)
-        for node in reversed(nodes):
+        nodes[2].start()
+        await asyncio.sleep(2)
+        assert site.is_current(nodes[2]), "before there is a quorum"
+        for node in (nodes[3], nodes[1], nodes[0]):
             node.start()
         await site.serving(*nodes)
         assert all(map(site.is_current, nodes))

@@ -159,6 +159,17 @@ def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubbo
     simulate(scenario)
 
 
+def test_a_services_certificate_does_not_pass_for_an_agents():
+    async def scenario(site):
+        server = await site.found()
+        trust = stored_identity(site.files(server), DATA_DIR).grant.trust
+        await asyncio.sleep(5)
+        leaf = await site.ok("GET /v1/agent/connect/ca/leaf/web")
+        assert await is_cut(await connect(site, server, trust, leaf["CertPEM"], leaf["PrivateKeyPEM"]))
+
+    simulate(scenario)
+
+
 def test_a_removed_machine_stops_and_its_name_is_free_again():
     async def scenario(site):
         await site.found()
