@@ -24,6 +24,7 @@ ADMIN_FILE = "admin.token"
 POLL_S = 0.25
 FAILED_POLLS_MAX = 120
 """In a row. Some fail while a leader is elected or admin.token is replaced."""
+REMOVAL_REPEATS_MAX = 6
 STAGES = {
     "shut": "Shutting the machine out",
     "spread": "Handing out the new secrets",
@@ -99,13 +100,25 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 1:
         return context.misused("The name of one node is needed")
     with failing("Error", APIError):
-        begun = _ask(context, "DELETE", "machines", {"Subject": arguments[0]})
+        begun = _begin_removal(context, arguments[0])
     if exposed := begun["ExposedTokens"]:
         context.say("A server knows every token. Replace these, then run `cluster rotate` for ca and gossip:")
         context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
     _follow(context, begun)
     context.say(f"Removed {arguments[0]}")
     return 0
+
+
+def _begin_removal(context: Context, name: str) -> Any:
+    """Asked again after a failure: the answer may have been on its way through the server that is cut off."""
+    for _ in range(REMOVAL_REPEATS_MAX):
+        try:
+            return _ask(context, "DELETE", "machines", {"Subject": name})
+        except APIError as error:
+            if error.status not in (403, 500):  # 403: the removal is replacing admin.token
+                raise
+        time.sleep(POLL_S)
+    return _ask(context, "DELETE", "machines", {"Subject": name})
 
 
 def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:

@@ -74,3 +74,9 @@ def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_tok
         "b: away, it catches up when it returns",
         "Removed c",
     ]
+
+
+def test_a_removal_whose_answer_is_lost_with_the_removed_server_is_asked_again(run):
+    assert run("remove", ["c"], Response(500, b"EOF"), progress(2, "shut", ""), progress(6, "", ""))[0] == 0
+    code, _, err, _ = run("remove", ["c"], *[Response(500, b"no quorum")] * (cluster.REMOVAL_REPEATS_MAX + 1))
+    assert (code, err) == (1, "Error: no quorum\n")
