@@ -1,0 +1,196 @@
+"""`cluster`: join tokens, removal and rotations of a cluster that was founded with `agent -init`."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.wire.go.gotypes import parse_duration
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
+
+PREFIX = "/v1/operator/enrollment/"
+ADMIN_FILE = "admin.token"
+POLL_S = 0.25
+FAILED_POLLS_MAX = 120
+"""In a row. Some fail while a leader is elected or admin.token is replaced."""
+REMOVAL_REPEATS_MAX = 6
+STAGES = {
+    "shut": "Shutting the machine out",
+    "spread": "Handing out the new secrets",
+    "switch": "Switching to them",
+    "drop": "Dropping the old ones",
+}
+DATA_DIR = Flag(
+    "data-dir",
+    "string",
+    f"A server's data directory: its {ADMIN_FILE} is used. Without this flag and without a token, "
+    f"{', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
+    shown="path",
+)
+
+
+def _ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
+    """The JSON of the answer. Raises APIError."""
+    problems: list[str] = []
+    for api in clients(context, problems, ADMIN_FILE):
+        answer = api.request(method, PREFIX + name, None, None if body is None else json.dumps(body).encode())
+        if answer.status != 403:
+            break
+    if answer.status == 200:
+        return answer.json()
+    cause = answer.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
+    if answer.status == 403:
+        cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or give a token with acl:write"])
+    elif answer.status == 404:
+        cause = "this agent is not enrolled: its cluster was not founded with `agent -init`"
+    raise APIError(cause, answer.status)
+
+
+def run_token(context: Context, arguments: Sequence[str]) -> int:
+    """Make a join token, list them, or revoke one."""
+    at_most(arguments, 0)
+    making = context.given.keys() & {"server", "ttl", "uses"}
+    if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
+        raise Failure("-list, -revoke and the flags of a new token exclude each other")
+    with failing("Error", APIError):
+        if context.on("list"):
+            context.say(_table(_ask(context, "GET", "tokens")["Tokens"]))
+        elif "revoke" in context.given:
+            revoked = _ask(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
+            context.say(f"Revoked {revoked['ID']}. Machines that enrolled with it stay members: {revoked['Uses']}")
+        else:
+            role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
+            wanted = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
+            context.say(_ask(context, "POST", "tokens", wanted)["Token"])
+    return 0
+
+
+def _id_of(text: str) -> str:
+    """Of a whole token, or the text itself."""
+    if len(text) <= ID_CHARACTERS:
+        return text
+    try:
+        return digest_of(parse_join_token(text).secret)[:ID_CHARACTERS]
+    except DecodeError as error:
+        raise Failure(f"-revoke takes an ID of -list or a join token; as a token, {error.reason}") from None
+
+
+def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
+    rows = [["ID", "Role", "Expires", "Uses"]]
+    for each in tokens:
+        ends = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(each["Ends"]))
+        most = f" of {each['UsesMax']}" if each["UsesMax"] else ""
+        rows.append([each["ID"], each["Role"], ends, f"{each['Uses']}{most}"])
+    return columnize(rows)
+
+
+def run_remove(context: Context, arguments: Sequence[str]) -> int:
+    """Remove a machine, and follow the rotation that this begins."""
+    if len(arguments) != 1:
+        return context.misused("The name of one node is needed")
+    with failing("Error", APIError):
+        begun = _begin_removal(context, arguments[0])
+    if exposed := begun["ExposedTokens"]:
+        context.say("A server knows every token. Replace these, then run `cluster rotate` for ca and gossip:")
+        context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
+    _follow(context, begun)
+    context.say(f"Removed {arguments[0]}")
+    return 0
+
+
+def _begin_removal(context: Context, name: str) -> Any:
+    """Asked again after a failure: the answer may have been on its way through the server that is cut off."""
+    for _ in range(REMOVAL_REPEATS_MAX):
+        try:
+            return _ask(context, "DELETE", "machines", {"Subject": name})
+        except APIError as error:
+            if error.status not in (403, 500):  # 403: the removal is replacing admin.token
+                raise
+        time.sleep(POLL_S)
+    return _ask(context, "DELETE", "machines", {"Subject": name})
+
+
+def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
+    """Begin a rotation, or find it under way, and follow it."""
+    at_most(arguments, 0)
+    with failing("Error", APIError):
+        begun = _ask(context, "POST", "rotation", {"Subject": subject})
+    _follow(context, begun)
+    context.say(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
+    return 0
+
+
+def _follow(context: Context, progress: Any) -> None:
+    """Show each stage and the machines that reach it, until there is none. Raises Failure."""
+    generation, shown = 0, set[str]()
+    while progress["Stage"]:
+        if progress["Generation"] != generation:
+            generation, shown = progress["Generation"], set()
+            context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
+        for name in (each["Name"] for each in progress["Machines"] if each["Current"] and each["Name"] not in shown):
+            shown.add(name)
+            context.say(f"    {name}")
+        context.out.flush()
+        progress = _next_progress(context)
+    for each in progress["Machines"]:
+        context.say(f"{each['Name']}: {'up' if each['Alive'] else 'away, it catches up when it returns'}")
+
+
+def _next_progress(context: Context) -> Any:
+    for _ in range(FAILED_POLLS_MAX):
+        time.sleep(POLL_S)
+        try:
+            return _ask(context, "GET", "machines")
+        except APIError as error:
+            cause = str(error)
+    raise Failure(f"The servers go on, but their progress cannot be read: {cause}")
+
+
+_GOES_ON = "The servers go on if this command is interrupted; repeated meanwhile, it shows their progress again."
+REMOVE = Command(
+    "consul cluster remove [options] NODE",
+    "Ends a machine's membership, certificate and tokens, and replaces the gossip key. For a server it also replaces "
+    f"the CA, {ADMIN_FILE} and the agents' tokens, and revokes all join tokens. {_GOES_ON}",
+    run_remove,
+    (DATA_DIR,),
+    groups="C",
+)
+ROTATE_CA = Command(
+    "consul cluster rotate ca [options]",
+    f"Replaces the agents' certificate authority and all their certificates. {_GOES_ON}",
+    partial(run_rotate, "ca"),
+    (DATA_DIR,),
+    groups="C",
+)
+ROTATE_GOSSIP = Command(
+    "consul cluster rotate gossip [options]",
+    f"Replaces the key that encrypts gossip. {_GOES_ON}",
+    partial(run_rotate, "gossip"),
+    (DATA_DIR,),
+    groups="C",
+)
+TOKEN = Command(
+    "consul cluster token [options]",
+    "Prints a new join token, for `agent -join-token`, alone on standard output.",
+    run_token,
+    (
+        DATA_DIR,
+        Flag("list", "bool", "List the join tokens that have not expired."),
+        Flag("revoke", "string", "Revoke a join token, given by its ID or whole.", shown="id"),
+        Flag("server", "bool", "Make a token for servers, not for clients."),
+        Flag("ttl", "duration", "How long machines can enroll with it.", "24h"),
+        Flag("uses", "uint", "How many machines can enroll with it; 0 is any number."),
+    ),
+    groups="C",
+)
