@@ -22,4 +22,4 @@ def merged(store: Store, watch: WatchSet, service: NodeService) -> NodeService:
     if not service.kind:
         return service
     central = resolve(store, watch, replace(request_for(service), upstreams=None))
-    return replace(service, proxy=merged_proxy(service.proxy, central, inherit_gateway=True))
+    return replace(service, proxy=merged_proxy(service.proxy, central, inherit_gateway=True, as_maps=False))

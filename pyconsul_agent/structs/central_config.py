@@ -43,17 +43,18 @@ def request_for(service: NodeService) -> ServiceConfigRequest:
 
 
 def merged_proxy(
-    own: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False
+    own: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False, as_maps: bool = True
 ) -> ConnectProxyConfig:
     """The proxy as it is to run. With `inherit_gateway`, its upstreams have the form of 1.16.
 
     There, those without a gateway mode get the proxy's. compat: in an agent's registrations of 1.10 they do not.
+    Without `as_maps` central settings stay structs, as in a server's answer: their unset fields are null over RPC.
     """
     proxy = _proxy(own, central)
     configs = _by_name(central)
     if inherit_gateway:
         configs = with_gateway_modes(configs, own.mesh_gateway, central)
-    return replace(proxy, upstreams=_upstreams(proxy, configs, later=inherit_gateway))
+    return replace(proxy, upstreams=_upstreams(proxy, _as_map(configs) if as_maps else configs, later=inherit_gateway))
 
 
 def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: ServiceConfigResponse) -> Configs:
@@ -116,8 +117,8 @@ def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, later: bool) -> t
 
 
 def _filled(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -> Upstream:
-    config = _as_map(central)
-    gateway = MeshGatewayConfig(mode=config.pop("mesh_gateway", {}).get("Mode") or gateway_mode)
+    config = dict(central)
+    gateway = MeshGatewayConfig(mode=_as_map(config.pop("mesh_gateway", {})).get("Mode") or gateway_mode)
     return replace(
         own,
         config=_overlaid(config, own.config or {}) or None,
@@ -129,7 +130,7 @@ def _added(key: Peered, central: Mapping[str, Any], *, later: bool) -> Upstream:
     row = _filled(Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central)
     if not later:
         return replace(row, destination_type=SERVICE)
-    config = _as_map(central) or None
+    config = dict(central) or None
     return replace(row, destination_namespace="default", destination_partition="default", config=config)
 
 
@@ -145,8 +146,8 @@ def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, A
     """Maps are merged key by key, anything else is replaced."""
     merged = dict(below)
     for key, item in above.items():
-        are_maps = isinstance(item, Mapping) and isinstance(below.get(key), Mapping)
-        merged[key] = _overlaid(below[key], item) if are_maps else item
+        under = _as_map(below[key]) if is_dataclass(below.get(key)) else below.get(key)
+        merged[key] = _overlaid(under, item) if isinstance(item, Mapping) and isinstance(under, Mapping) else item
     return merged
 
 

@@ -139,7 +139,10 @@ def test_merge_central_config_fills_in_what_a_proxy_does_not_set_and_follows_cha
         )
         _, wildcard, added = (await watch)[0]["Service"]["Proxy"]["Upstreams"]
         assert (wildcard["DestinationName"], wildcard["MeshGateway"]) == ("*", {"Mode": "local"})
-        assert (added["DestinationName"], added["Config"]["limits"]["MaxConnections"]) == ("far", 3)
+        unset = {"MaxPendingRequests": None, "MaxConcurrentRequests": None}  # as Consul's client agents show them
+        assert (added["DestinationName"], added["Config"]["limits"]) == ("far", {"MaxConnections": 3, **unset})
+        at_leader = (await run.json(run.cluster.leader.name, path))[0]["Service"]["Proxy"]["Upstreams"][-1]
+        assert at_leader["Config"]["limits"] == {"MaxConnections": 3}
 
     with_agents(scenario)
 
