@@ -32,6 +32,7 @@ def defaults(role: str) -> Mapping[str, Any]:
         "ports": {"grpc": 8502, "serf_wan": -1},
         "performance": {"raft_multiplier": 1},
         "retry_interval": "5s",
+        "ui_config": {"enabled": True},
     }
 
 
