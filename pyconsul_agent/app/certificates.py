@@ -45,6 +45,11 @@ class Inspection:
             return OVERDUE_SHARE * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
         return WARNED_DAYS * DAY_S
 
+    def issued_ends(self) -> int:
+        """The end of the certificate that the cluster issued to this agent, in Unix seconds; 0 without one."""
+        pairs = zip(self._certificates(), self._tls.now.certificates, strict=True)
+        return next((int(each.ends) for each, der in pairs if der == self._tls.now.issued_certificate), 0)
+
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Seconds until the first of them ends."""
         if left := [self._left_s(certificate) for certificate in self._certificates()]:

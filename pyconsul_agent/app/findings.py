@@ -137,7 +137,12 @@ class Findings:
             refusals=self._sync.refusals(),
         )
         self._ledger.take(seen, clock.monotonic())
-        node.reports.publish(self._ledger.told, leads=seen.server.leads, acls=seen.acls)
+        node.reports.publish(
+            self._ledger.told,
+            leads=seen.server.leads,
+            acls=seen.acls,
+            certificate_ends=self._certificates.issued_ends(),
+        )
         self._measure()
 
     def _peer(self, member: Member, asked_at: float) -> Peer:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import field
 
 from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record, struct, wire
+from pyconsul_agent.structs.base import later, record, struct, wire
 from pyconsul_agent.structs.member import MemberStatus
 
 OWN_NODE = "its node"
@@ -40,6 +40,8 @@ class Report:
     faults: tuple[ReportedFault, ...] = wire("Findings", default=())
     omitted: int = wire("Omitted", default=0)
     """How many more did not fit into the packet."""
+    certificate_ends: int = later("CertificateEnds", default=0)
+    """Of the certificate that the cluster issued to the sender, in Unix seconds; left out without one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

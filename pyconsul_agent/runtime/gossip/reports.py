@@ -65,11 +65,13 @@ class Reports:
         self._complete = asyncio.Event()
         self.heard: dict[str, Heard] = {}
 
-    def publish(self, faults: Sequence[ReportedFault], *, leads: bool, acls: str = "") -> None:
+    def publish(
+        self, faults: Sequence[ReportedFault], *, leads: bool, acls: str = "", certificate_ends: int = 0
+    ) -> None:
         """What to answer from now on; the last ones are left out if a packet cannot hold all."""
         own = Report(
             sender=self._name, is_answer=True, leads=leads, acls=acls, faults=tuple(faults),
-            wall_ns=self._clock.wall_ns(),
+            wall_ns=self._clock.wall_ns(), certificate_ends=certificate_ends,
         )  # fmt: skip
         while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
             own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
@@ -94,6 +96,11 @@ class Reports:
         with suppress(TimeoutError):  # who stays silent is missing in `heard`, or grows old there
             async with timeout(ANSWER_S):
                 await self._complete.wait()
+
+    def certificate_ends(self) -> dict[str, int]:
+        """The ends of the certificates in this agent's report and in the last answers, by member."""
+        reports = [self._own, *(each.report for each in self.heard.values())]
+        return {each.sender: each.certificate_ends for each in reports if each and each.certificate_ends}
 
     def lapses(self, name: str) -> int:
         """How often a member has answered again after it had not, among the last questions."""
