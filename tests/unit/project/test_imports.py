@@ -95,6 +95,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli.envoy_grpc": {"cli", "env", "xds"},
     "cli.commands.validate": {"app", "cli", "config", "errors"},
     "cli.commands.agent": {"app", "cli", "env", "config", "telemetry", "structs", "errors", "version"},
+    "cli.commands.install": {"cli", "cli.commands.agent", "config", "wire", "structs", "errors"},
     "cli.commands.migrate": {"cli", "cli.commands.validate", "fsm", "state", "wire", "errors"},
     "cli.commands.recover": {"app", "cli", "env", "telemetry", "errors"},
 }

@@ -1,0 +1,305 @@
+"""`install`: the agent as a service of systemd, with its user and folders.
+
+The unit has only the flags that last. Those of the first start go into a drop-in below /run, and their secrets into
+files there that only the service reads; both are deleted when the command ends.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands import agent
+from pyconsul_agent.cli.commands.install_outcome import PAUSE_S, examined, report
+from pyconsul_agent.cli.commands.troubleshoot import Outcome
+from pyconsul_agent.cli.failures import Failure, failing, opening
+from pyconsul_agent.cli.flags import Flag, Value
+from pyconsul_agent.cli.systemd import MARK, NAME, UNIT, call
+from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.wire.go.gotypes import parse_duration
+
+DATA = Path("/var/lib/pyconsul")
+CONFIG = Path("/etc/pyconsul.d")
+UNIT_FILE = Path("/etc/systemd/system", UNIT)
+BOOTED = Path("/run/systemd/system")
+"""There if systemd is the init system: sd_booted(3)."""
+DROP_IN = BOOTED / f"{UNIT}.d" / "first-start.conf"
+HANDED = Path("/run/pyconsul-install")
+HIDDEN = ("/root", "/home", "/run/user")
+"""What the unit's `ProtectHome` hides."""
+FIRST_FILES = ("init-file", "restore", "backup-key-file")
+FIRST_FLAGS = ("init", "join-token", "join-token-file", *FIRST_FILES)
+PATH_FLAGS = ("log-file", "pid-file", "ui-dir")
+QUIET_S = 8.0
+"""After so long the command says what it is waiting for."""
+OWN_FLAGS = (
+    Flag("dry-run", "bool", "Print what would be done, and change nothing."),
+    Flag("remove", "bool", "Stop the agent and delete its unit. Data, configuration and their user stay."),
+    Flag("wait", "duration", "How long to wait for the agent and its cluster.", "2m"),
+)
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Install the service, or remove it."""
+    if arguments:  # not repeated: a join token may be among them
+        raise Failure("Error: install takes only flags; a join token goes behind -join-token")
+    given = {name: value for name, value in context.given.items() if name not in (each.name for each in OWN_FLAGS)}
+    if context.on("remove") and given:
+        raise Failure("Error: -remove takes no flags of the agent: leave them out")
+    if not context.on("dry-run") and os.geteuid() != 0:
+        raise Failure("Error: install needs root: repeat it with sudo, or see what it would do with -dry-run")
+    if not BOOTED.is_dir():
+        raise Failure("Error: systemd does not run this machine: let its init system start `pyconsul agent` instead")
+    earlier = _own_unit()
+    if context.on("remove"):
+        return _remove(context, is_installed=bool(earlier))
+    options = _options(context, given)
+    if "AssertPathExists=" in earlier and not options.enrolled:
+        raise Failure(f"Error: {DATA} has lost its enrollment: give a new join token, or run `install -remove` first")
+    command = [*_program(), "agent", f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_lasting_words(given)]
+    text = MARK + systemd.unit_text(command, str(DATA / IDENTITY_FILE) if options.enrolled else "")
+    if context.on("dry-run"):
+        context.say(f"Would make what is missing of the user {NAME}, {DATA} and {CONFIG}, and start this unit.")
+        if options.enrolled:
+            context.say(f"The flags and secrets of the first start would be handed over in {HANDED}, and then deleted.")
+        context.out.write(f"\n# {UNIT_FILE}\n{text}")
+        return 0
+    _make_account()
+    with _first_start(command, given, options):
+        outcome = _activate(context, options, text, earlier)
+    return report(context, options, outcome)
+
+
+def _own_unit() -> str:
+    """The text of the unit that an earlier run wrote, empty without one. Raises Failure for any other unit."""
+    text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
+    found = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else systemd.state().file
+    if found and os.path.lexists(found) and not text.startswith(MARK):
+        raise Failure(f"Error: {found} was not written by install: stop the service, move that file away, and repeat")
+    return text
+
+
+def _options(context: Context, given: Mapping[str, Value]) -> Options:
+    """The options that the service will have, so that a mistake changes nothing. Raises Failure."""
+    paths = [*([str(CONFIG)] if CONFIG.is_dir() else []), *context.several("paths")]
+    environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
+    is_enrolled = (DATA / IDENTITY_FILE).exists()
+    as_handed = {name: str(_copy_of(name, given[name])) for name in FIRST_FILES if is_enrolled and name in given}
+    sources = agent.sources_of({"data-dir": str(DATA), **given, **as_handed, "paths": paths}, environ)
+    with failing("Error", ConfigError):
+        options = agent.options_of(sources, context.make_env())
+    if Path(options.data_dir) != DATA:
+        raise Failure(f"Error: the service keeps its data in {DATA}: leave -data-dir out, and mount its disk there")
+    is_offered = environ or given.keys() & {"join-token", "join-token-file"}
+    if is_offered and is_enrolled and options.enrolled:
+        context.err.write(f"The join token is not used: {DATA} is that of an enrolled {options.enrolled.role}\n")
+    return options
+
+
+def _program() -> list[str]:
+    """The words that start this program. Raises Failure if the unit would hide a part of it."""
+    script = Path(sys.argv[0]).resolve()
+    words = [str(script)] if script.name in (NAME, "consul") else [sys.executable, "-m", "pyconsul_agent"]
+    for part in (Path(words[0]), Path(sys.executable).resolve(), Path(__file__).parents[2]):
+        if any(part.is_relative_to(folder) for folder in HIDDEN):
+            raise Failure(f"Error: a service cannot read {part}: install into /opt/pyconsul, with the system's Python")
+    return words
+
+
+def _lasting_words(given: Mapping[str, Value]) -> Iterator[str]:
+    """The flags for the unit. Paths become absolute, since a service starts in `/`."""
+    for name, value in given.items():
+        if name in (*FIRST_FLAGS, "data-dir"):
+            continue
+        if isinstance(value, bool):
+            yield f"-{name}" if value else f"-{name}=false"
+        elif isinstance(value, dict):
+            yield from (f"-{name}={key}:{each}" for key, each in value.items())
+        elif isinstance(value, list) and name == "paths":
+            paths = [path for each in value if (path := Path(each).absolute()) != CONFIG]
+            yield from (f"-config-{'dir' if path.is_dir() else 'file'}={path}" for path in paths)
+        elif isinstance(value, list):
+            yield from (f"-{name}={each}" for each in value)
+        else:
+            yield f"-{name}={os.path.join(os.getcwd(), str(value)) if value and name in PATH_FLAGS else value}"
+
+
+def _make_account() -> None:
+    """The user, and the folder of the configuration; systemd makes that of the data. Raises Failure."""
+    try:
+        pwd.getpwnam(NAME)
+    except KeyError:
+        call("useradd", "--system", "--user-group", "--home-dir", str(DATA), "--shell", "/usr/sbin/nologin", NAME)
+    if not CONFIG.exists():
+        CONFIG.mkdir()
+        _share(CONFIG)
+    if not _is_run_by_user(program := _program()):
+        raise Failure(f"Error: the user {NAME} cannot run {program[0]}: let everybody read it (chmod -R a+rX)")
+
+
+def _is_run_by_user(program: Sequence[str]) -> bool:
+    account = pwd.getpwnam(NAME)
+    try:
+        done = subprocess.run(  # noqa: S603 - this program
+            [*program, "version"],
+            user=account.pw_uid, group=account.pw_gid, extra_groups=[], env={}, cwd="/", capture_output=True,
+        )  # fmt: skip
+    except PermissionError:
+        return False
+    return done.returncode == 0
+
+
+def _share(path: Path) -> None:
+    """Let the service read it, and nobody else."""
+    os.chown(path, -1, pwd.getpwnam(NAME).pw_gid)
+    path.chmod(0o750 if path.is_dir() else 0o640)
+
+
+@contextmanager
+def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
+    """Within it, the unit has the flags of the first start. A hang-up or SIGTERM ends it as Ctrl-C does."""
+    handlers = {each: signal.signal(each, signal.default_int_handler) for each in (signal.SIGHUP, signal.SIGTERM)}
+    try:
+        _forget_first_start()
+        if options.enrolled and not (DATA / IDENTITY_FILE).exists():
+            words = list(_handed_words(given, options.enrolled.join_token))
+            DROP_IN.parent.mkdir(exist_ok=True)
+            DROP_IN.write_text(systemd.first_start_text([*command, *words]))
+        yield
+    finally:
+        _forget_first_start()
+        call("systemctl", "daemon-reload")
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
+    """The flags of the first start; it makes the copies that they name."""
+    HANDED.mkdir(mode=0o700)
+    _share(HANDED)
+    if given.get("init"):
+        yield "-init"
+    if join_token:
+        (HANDED / "join-token").write_text(join_token)
+        _share(HANDED / "join-token")
+        yield f"-join-token-file={HANDED / 'join-token'}"
+    for name in FIRST_FILES:
+        if name in given:
+            copy = _copy_of(name, given[name])
+            with opening(f"Error: -{name}: "):
+                copy.write_bytes(Path(str(given[name])).read_bytes())  # it may be a pipe
+            _share(copy)
+            yield f"-{name}={copy}"
+
+
+def _copy_of(flag: str, path: Value) -> Path:
+    """Where the service reads a flag's file. It keeps its name, by which the agent knows a restore that is done."""
+    return HANDED / f"{flag}.{Path(str(path)).name}"
+
+
+def _forget_first_start() -> None:
+    with suppress(FileNotFoundError):
+        shutil.rmtree(HANDED)
+    DROP_IN.unlink(missing_ok=True)
+
+
+def _activate(context: Context, options: Options, text: str, earlier: str) -> Outcome:
+    """Start the unit, unless it runs as wanted, and wait. If the agent fails, the earlier unit is put back."""
+    before = systemd.state()
+    try:
+        if text != earlier:
+            _write_unit(context, text)
+        call("systemctl", "daemon-reload")
+        call("systemctl", "enable", UNIT)
+        if text != earlier or not before.is_running:
+            call("systemctl", "stop", UNIT)
+            call("systemctl", "start", "--no-block", UNIT)
+        return _awaited(context, options)
+    except (Failure, KeyboardInterrupt) as error:
+        if isinstance(error, Failure) or not systemd.state().is_running:
+            _put_back(context, earlier, start=before.is_wanted)
+        raise
+
+
+def _awaited(context: Context, options: Options) -> Outcome:
+    """What `troubleshoot` sees when it is content or the time is over. Raises Failure if the agent does not run."""
+    began, wait_s = time.monotonic(), seconds(parse_duration(context.text("wait")))
+    invocation, has_spoken = "", False
+    while True:
+        now = systemd.state()
+        if now.has_ended or invocation not in ("", now.invocation):
+            cause = systemd.last_complaint(invocation or now.invocation)
+            raise Failure(f"Error: {cause or f'the agent has ended: `journalctl -u {NAME}` says why'}")
+        invocation = now.invocation if now.has_process else invocation
+        outcome = examined(context, options) if now.is_running else None
+        waited_s = time.monotonic() - began
+        if outcome and (not outcome.is_broken or waited_s >= wait_s):
+            return outcome
+        if waited_s >= wait_s:
+            cause = systemd.last_complaint(invocation) or f"see `journalctl -u {NAME}`"
+            raise Failure(f"Error: the agent is not ready after {context.text('wait')} (-wait): {cause}")
+        if waited_s >= QUIET_S and not has_spoken:
+            cause = "`troubleshoot` is not content yet" if outcome else systemd.last_complaint(invocation)
+            context.err.write(f"Waiting up to {context.text('wait')}: {cause or 'the agent is starting'}\n")
+            has_spoken = True
+        time.sleep(PAUSE_S)
+
+
+def _write_unit(context: Context, text: str) -> None:
+    context.make_env().files.write_atomic(str(UNIT_FILE), text.encode(), mode=0o644)
+
+
+def _put_back(context: Context, earlier: str, *, start: bool) -> None:
+    if not earlier:
+        return _delete_unit()
+    call("systemctl", "stop", UNIT)
+    _forget_first_start()
+    if UNIT_FILE.read_text(errors="replace") != earlier:
+        _write_unit(context, earlier)
+    call("systemctl", "daemon-reload")
+    if start:
+        call("systemctl", "start", "--no-block", UNIT)
+    return None
+
+
+def _delete_unit() -> None:
+    call("systemctl", "disable", "--now", UNIT)
+    UNIT_FILE.unlink()
+    _forget_first_start()
+    call("systemctl", "daemon-reload")
+
+
+def _remove(context: Context, *, is_installed: bool) -> int:
+    if not is_installed:
+        context.say(f"Nothing to remove: there is no {UNIT_FILE}")
+    elif context.on("dry-run"):
+        context.say(f"Would stop the agent and delete {UNIT_FILE}. {DATA}, {CONFIG} and the user {NAME} would stay.")
+    else:
+        _delete_unit()
+        context.say(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} stay.")
+        if (DATA / IDENTITY_FILE).exists():
+            context.say("The machine stays enrolled until `pyconsul cluster remove NODE` is run on another server.")
+    return 0
+
+
+INSTALL = Command(
+    "consul install [options] [options of agent]",
+    "Makes the agent a service of systemd, starts it, and waits until `troubleshoot` is content. It takes the flags of "
+    f"`agent`, such as -init, or -retry-join with -join-token. The user is {NAME}, the data is in {DATA}, and "
+    f"{CONFIG} is read. Repeating it is safe; with other flags it restarts the agent. It needs root.",
+    run,
+    (*OWN_FLAGS, *(replace(flag, hidden=True) for flag in agent.FLAGS)),
+)

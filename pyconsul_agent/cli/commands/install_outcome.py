@@ -1,0 +1,84 @@
+"""The end of `install`: what `troubleshoot` sees of the new service, and the lines for the operator."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, PREFIX
+from pyconsul_agent.cli.commands.troubleshoot import ALIVE, ANSWER_S, Outcome, dial_member, examine, tell
+from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.recovery_token import NAME, clients
+from pyconsul_agent.config.options import Options, Ports
+from pyconsul_agent.hostport import endpoint
+
+PAUSE_S = 0.25
+TOKEN_HOURS = 24
+TOKEN_ATTEMPTS_MAX = 40
+"""admin.token is written a moment after the first election."""
+LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - for an agent that listens everywhere
+
+
+def _clients(context: Context, options: Options, token_file: str) -> Iterator[API]:
+    """Clients of the service. The caller's CONSUL_ variables count only if it has no plain HTTP."""
+    environ = context.environ
+    if options.ports.http > 0 and options.resolved.http:
+        host = options.resolved.http[0]
+        address = host if host.startswith("unix:") else endpoint(LOOPBACK.get(host, host), options.ports.http)
+        environ = {"CONSUL_HTTP_ADDR": address}
+    own = replace(context, environ=environ, values={"data-dir": options.data_dir, "token": "", "token-file": ""})
+    return (replace(api, timeout_s=ANSWER_S) for api in clients(own, [], token_file))
+
+
+def examined(context: Context, options: Options) -> Outcome:
+    """One look of `troubleshoot` at the service."""
+    return examine(_clients(context, options, NAME), dial_member)
+
+
+def report(context: Context, options: Options, outcome: Outcome) -> int:
+    """Say what has become of the service; the exit code. Raises Failure."""
+    if outcome.is_broken or outcome.seen is None:
+        tell(context, outcome)
+        return context.complain("The service is installed and keeps running, but `troubleshoot` is not content")
+    if not context.on("init"):
+        alive = sum(state == ALIVE for state in outcome.seen.members.values())
+        role = "server" if options.server else "client"
+        context.say(f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive}.")
+        return 0
+    tokens = {role: _join_token(context, options, role) for role in ("server", "client")}
+    context.say(
+        f"Cluster {options.datacenter} is running, with TLS, ACLs and gossip encryption. "
+        f"To add machines within {TOKEN_HOURS} hours:"
+    )
+    for role, token in tokens.items():
+        context.say(f"  a {role}:  sudo pyconsul install {' '.join(_join_flags(options))} -join-token {token}")
+    context.say(f"Keep a copy of {options.data_dir}/backup.key: backups need it.")
+    return 0
+
+
+def _join_token(context: Context, options: Options, role: str) -> str:
+    body = json.dumps({"Subject": role, "TTL": TOKEN_HOURS * 3600}).encode()
+    for _ in range(TOKEN_ATTEMPTS_MAX):
+        try:
+            api = next(_clients(context, options, ADMIN_FILE))
+            return str(api.request("POST", f"{PREFIX}tokens", None, body).expect_ok().json()["Token"])
+        except APIError as error:
+            cause = str(error)
+        time.sleep(PAUSE_S)
+    raise Failure(f"Error: the service runs, but made no join token; try `pyconsul cluster token`: {cause}")
+
+
+def _join_flags(options: Options) -> Iterator[str]:
+    """What another machine must be told to find this cluster."""
+    host, usual = options.resolved.advertise, Ports()
+    yield f"-retry-join {host if options.ports.serf_lan == usual.serf_lan else endpoint(host, options.ports.serf_lan)}"
+    if options.ports.server != usual.server:
+        yield f"-server-port {options.ports.server}"
+    if options.datacenter != "dc1":
+        yield f"-datacenter {options.datacenter}"
+    if (domain := options.domain.strip(".")) != "consul":
+        yield f"-domain {domain}"

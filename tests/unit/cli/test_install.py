@@ -1,0 +1,229 @@
+"""`install` against a stand-in for systemd. tests/integration/test_install.py has the real one."""
+
+import io
+import os
+import pwd
+import stat
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli.commands import install, install_outcome
+from pyconsul_agent.cli.commands.troubleshoot import Outcome, Seen
+from pyconsul_agent.cli.main import main
+from pyconsul_agent.wire.join_token import JoinToken
+from tests.support.processes import ROOT
+
+TOKEN = JoinToken("client", "ab" * 32, bytes(24)).text()
+JOIN = ("-retry-join=10.0.0.1", f"-join-token={TOKEN}")
+PROGRAM = "/opt/pyconsul/bin/pyconsul"
+REAL_PROGRAM = install._program
+SEEN = Seen("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
+
+
+class System:
+    """`systemctl` and `journalctl`. A start leads to `after_start`, and notes what the service could read then."""
+
+    def __init__(self):
+        self.state, self.after_start = "inactive dead", "active running"
+        self.log, self.fragment, self.starts = "", "", []
+        self.outcome = Outcome(SEEN, [], [{"Severity": "warning"}])
+
+    def __call__(self, program, verb, *more):
+        if verb in ("stop", "disable"):
+            self.state = "inactive dead"
+        elif verb == "start":
+            self.state = self.after_start
+            files = {path.name: (path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()}
+            self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
+        elif verb == "show":
+            active, sub = self.state.split()
+            return f"FragmentPath={self.fragment}\nActiveState={active}\nSubState={sub}\nMainPID=7\nInvocationID=a\n"
+        return self.log if program == "journalctl" else ""
+
+
+def handed():
+    return list(install.HANDED.glob("*"))
+
+
+@pytest.fixture
+def system(tmp_path, monkeypatch):
+    made = System()
+    for name in ("DATA", "CONFIG", "UNIT_FILE", "DROP_IN", "HANDED"):
+        path = tmp_path / name / getattr(install, name).name
+        path.parent.mkdir()
+        monkeypatch.setattr(install, name, path)
+    monkeypatch.setattr(install, "BOOTED", tmp_path)
+    monkeypatch.setattr(install, "call", made)
+    monkeypatch.setattr(systemd, "call", made)
+    monkeypatch.setattr(install, "examined", lambda *_: made.outcome)
+    monkeypatch.setattr(install, "_program", lambda: [PROGRAM])
+    monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
+    monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_gid=os.getgid()))
+    return made
+
+
+def run(*words, environ=None, own=("-node=n1", "-bind=10.0.0.9")):
+    out, err = io.StringIO(), io.StringIO()
+    code = main(["install", *own, *words], out=out, err=err, stdin=io.BytesIO(), environ=environ or {})
+    return code, out.getvalue(), err.getvalue()
+
+
+def refusal(*words, **more):
+    code, out, err = run(*words, **more)
+    assert (code, out, err.count("\n")) == (1, "", 1)
+    assert TOKEN not in err
+    return err
+
+
+def test_the_example_is_the_unit_that_install_writes():
+    example = (ROOT / "examples/systemd/pyconsul.service").read_text()
+    command = [PROGRAM, "agent", f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}"]
+    assert example[example.index("[Unit]") :] == systemd.unit_text(command)
+
+
+@pytest.mark.parametrize(
+    ("word", "written"),
+    [
+        ("a b", '"a b"'),
+        ("%h$HOME${A}", '"%%h$$HOME$${A}"'),
+        ("\"'\\x22", '"\\"\'\\x5cx22"'),
+        ("a\nUser=root", '"a\\x0aUser=root"'),
+        (";", '";"'),
+    ],
+)
+def test_a_word_stays_text_in_the_unit(word, written):
+    assert f"\nExecStart=/p {written}\n" in systemd.unit_text(["/p", word])
+
+
+def test_the_first_server_prints_the_commands_for_the_others(system):
+    code, out, _ = run("-init", "-datacenter=east", "-server-port=9300")
+    flags = "-retry-join 10.0.0.9 -server-port 9300 -datacenter east"
+    assert code == 0
+    assert out.splitlines() == [
+        "Cluster east is running, with TLS, ACLs and gossip encryption. To add machines within 24 hours:",
+        f"  a server:  sudo pyconsul install {flags} -join-token PYC1-server-x",
+        f"  a client:  sudo pyconsul install {flags} -join-token PYC1-client-x",
+        f"Keep a copy of {install.DATA}/backup.key: backups need it.",
+    ]
+    assert " -init\n" in system.starts[0][0]
+    assert " -init" not in install.UNIT_FILE.read_text()
+
+
+@pytest.mark.parametrize("way", ["flag", "file", "variable"])
+def test_the_join_token_is_handed_over_in_a_file_that_is_deleted(system, tmp_path, way):
+    (tmp_path / "token").write_text(TOKEN)
+    words = {"flag": JOIN, "file": (JOIN[0], f"-join-token-file={tmp_path}/token"), "variable": JOIN[:1]}[way]
+    said = run(*words, environ={"PYCONSUL_JOIN_TOKEN": TOKEN} if way == "variable" else {})
+    assert said == (0, "n1 is running as a client of dc1, a cluster of 1.\n", "")
+    ((drop_in, files),) = system.starts
+    assert files == {"join-token": (TOKEN, 0o640)}
+    assert f"-join-token-file={install.HANDED}/join-token" in drop_in
+    assert TOKEN not in drop_in
+    assert "join-token" not in install.UNIT_FILE.read_text()
+    assert f"AssertPathExists={install.DATA}/enrollment.json" in install.UNIT_FILE.read_text()
+    assert not install.HANDED.exists() and not install.DROP_IN.exists()
+
+
+@pytest.mark.parametrize("flag", install.FIRST_FILES)
+def test_a_file_of_the_first_start_is_handed_over_as_a_copy(system, tmp_path, flag):
+    (tmp_path / "mine").write_text("content")
+    words = list(install._handed_words({flag: str(tmp_path / "mine")}, ""))
+    assert words == [f"-{flag}={install.HANDED}/{flag}.mine"]
+    assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()] == [("content", 0o640)]
+    assert list(install._lasting_words({flag: "mine"})) == []
+
+
+def test_a_repetition_restarts_the_agent_only_for_other_flags(system):
+    assert [run(*words)[0] for words in ([], [], ["-log-level=debug"])] == [0, 0, 0]
+    assert len(system.starts) == 2
+
+
+def test_a_machine_that_lost_its_enrollment_does_not_become_an_open_agent(system):
+    run(*JOIN)
+    assert "has lost its enrollment" in refusal()
+
+
+def test_paths_become_absolute(system, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.hcl").write_text("")
+    out = run("-dry-run", "-config-file=a.hcl", "-log-file=logs/", "-node-meta=a:b", "-rejoin=false")[1]
+    assert f" -config-file={tmp_path}/a.hcl -log-file={tmp_path}/logs/ -node-meta=a:b -rejoin=false\n" in out
+
+
+def test_a_dry_run_needs_no_root_changes_nothing_and_shows_no_token(system, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    before = sorted(tmp_path.rglob("*"))
+    code, out, _ = run("-dry-run", *JOIN)
+    assert (code, system.starts, sorted(tmp_path.rglob("*"))) == (0, [], before)
+    assert f"ExecStart={PROGRAM} agent" in out and TOKEN not in out
+    assert "needs root" in refusal(*JOIN)
+
+
+def test_a_refused_token_ends_with_the_line_of_the_agent_and_leaves_nothing(system):
+    system.after_start, system.log = "activating auto-restart", "[WARN] a warning\n==> cannot enroll: it has expired\n"
+    assert refusal(*JOIN) == "Error: cannot enroll: it has expired\n"
+    assert system.state == "inactive dead"
+    assert not any(path.exists() for path in (install.UNIT_FILE, install.DROP_IN, install.HANDED))
+
+
+def test_an_agent_that_does_not_get_ready_leaves_the_earlier_unit(system):
+    run()
+    before = install.UNIT_FILE.read_text()
+    system.after_start = "activating start"
+    assert "not ready after 0s" in refusal("-wait=0s", "-log-level=debug")
+    assert (install.UNIT_FILE.read_text(), len(system.starts)) == (before, 3)
+
+
+def test_a_cluster_that_is_broken_is_not_called_running(system):
+    system.outcome = Outcome(replace(SEEN, leader=""), ["there is no leader"])
+    code, out, err = run("-init", "-wait=0s")
+    assert (code, out, system.state) == (1, "", "active running")
+    assert err.startswith("there is no leader\n")
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        ([TOKEN], "behind -join-token"),
+        ([f"-join-token={TOKEN[:-3]}"], "the join token is not valid"),
+        (["-init", "-data-dir=/nowhere"], "leave -data-dir out"),
+        (["-remove"], "no flags of the agent"),
+    ],
+)
+def test_bad_flags_change_nothing(system, words, cause):
+    assert cause in refusal(*words)
+    assert not install.CONFIG.exists()
+
+
+def test_a_machine_without_systemd_is_named(system, monkeypatch, tmp_path):
+    monkeypatch.setattr(install, "BOOTED", tmp_path / "none")
+    assert "systemd does not run" in refusal("-init")
+
+
+def test_a_program_in_a_home_folder_is_refused(system, monkeypatch):
+    monkeypatch.setattr(install, "_program", REAL_PROGRAM)
+    monkeypatch.setattr("sys.argv", ["/home/ann/venv/bin/pyconsul"])
+    assert "cannot read /home/ann/venv/bin/pyconsul: install into /opt/pyconsul" in refusal("-init")
+
+
+def test_a_foreign_unit_is_neither_replaced_nor_removed(system, tmp_path):
+    system.fragment = tmp_path / "packaged.service"
+    for path in (system.fragment, install.UNIT_FILE):
+        path.write_text("[Unit]\n")
+        assert f"{path} was not written by install" in refusal("-init")
+        assert f"{path} was not written by install" in refusal("-remove", own=())
+        assert path.read_text() == "[Unit]\n"
+
+
+def test_a_removal_keeps_the_data_and_can_be_repeated(system):
+    run()
+    install.DATA.mkdir()
+    assert run("-remove", "-dry-run", own=())[0] == 0
+    assert install.UNIT_FILE.exists()
+    assert [run("-remove", own=())[1].split()[0] for _ in range(2)] == ["Removed", "Nothing"]
+    assert (system.state, install.UNIT_FILE.exists(), install.DATA.exists()) == ("inactive dead", False, True)
