@@ -1,0 +1,147 @@
+"""`install` under a real systemd, on three machines. The tests share them, and each leaves the cluster whole."""
+
+import re
+import shlex
+
+import pytest
+
+from tests.integration.machines_support import machines
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+UNIT = "/etc/systemd/system/pyconsul.service"
+ODD = """a b%h 100% $HOME ${USER} $$ "c" 'd' \\n ; é\tx"""
+PUT = "pyconsul kv put -token-file /var/lib/pyconsul/admin.token"
+
+
+@pytest.fixture(scope="module")
+def site():
+    """A founder, a client and a machine without an agent; and the two commands that `install -init` printed."""
+    with machines(3) as (first, client, spare):
+        lines = first.ok("sudo pyconsul install -init").splitlines()
+        assert lines[0].startswith("Cluster dc1 is running, with TLS, ACLs and gossip encryption.")
+        assert lines[3:] == ["Keep a copy of /var/lib/pyconsul/backup.key: backups need it."]
+        commands = dict(re.fullmatch(r"  a (\w+):  (sudo .*)", line).groups() for line in lines[1:3])
+        token = commands["client"].split()[-1]
+        joined = client.ok(f"sudo pyconsul install -retry-join {first.address} -join-token-file /dev/stdin", token)
+        assert joined == "m2 is running as a client of dc1, a cluster of 2."
+        yield first, client, spare, commands
+
+
+def healthy(*all_machines):
+    for machine in all_machines:
+        machine.ok("sudo pyconsul troubleshoot -wait 90s")
+
+
+def refusal(machine, line):
+    done = machine.run(line)
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1), done.stderr
+    return done.stderr
+
+
+def test_the_join_token_is_nowhere_on_the_machine(site):
+    _, client, _, commands = site
+    places = "journalctl -o export; ps axeww; systemctl show pyconsul; grep -rah -D skip PYC1 /etc /run /var; true"
+    seen = client.ok(f"({places}) | tr -cd '[:print:]\\n'")
+    assert "pyconsul agent -config-dir=/etc/pyconsul.d" in seen
+    assert commands["client"].split()[-1] not in seen
+    assert client.ok("ps -o user= -p " + client.shown("MainPID")) == "pyconsul"
+
+
+def test_the_commands_for_operators_need_sudo_and_nothing_else(site):
+    first, client, *_ = site
+    healthy(first, client)
+    assert "client" in first.ok("sudo pyconsul cluster token -list")
+    assert first.ok("sudo pyconsul ui").startswith("http://127.0.0.1:8500/ui/#login=")
+    assert "Permission denied" in refusal(first, "sudo -u nobody pyconsul ui")
+
+
+def test_a_repetition_restarts_nothing(site):
+    first, client, _, commands = site
+    for machine, line in ((first, "sudo pyconsul install -init"), (client, commands["client"])):
+        before = machine.shown("MainPID")
+        machine.ok(line)
+        assert machine.shown("MainPID") == before
+
+
+def test_flags_reach_the_agent_as_they_were_typed(site):
+    first, *_ = site
+    first.ok(f"pyconsul install -node-meta {shlex.quote('odd:' + ODD)}")
+    words = first.ok(f"cat /proc/{first.shown('MainPID')}/cmdline").split("\0")
+    assert f"-node-meta=odd:{ODD}" in words
+
+
+def test_flags_that_the_agent_refuses_leave_the_earlier_service_running(site):
+    first, *_ = site
+    before = first.ok(f"cat {UNIT}")
+    assert "enrolled with -node=m1" in refusal(first, "pyconsul install -node other")
+    assert first.ok(f"cat {UNIT}") == before
+    healthy(first)
+
+
+def test_a_killed_agent_is_restarted_without_the_flags_of_its_first_start(site):
+    _, client, *_ = site
+    before = client.shown("MainPID")
+    client.ok(f"kill -9 {before}")
+    wait_for(lambda: client.shown("MainPID") not in ("0", before), timeout_s=60, every_s=0.5, what="a restart")
+    assert "join-token" not in client.ok(f"cat /proc/{client.shown('MainPID')}/cmdline")
+    healthy(client)
+
+
+def test_a_server_comes_back_after_a_full_disk(site):
+    first, client, *_ = site
+    first.ok(f"{PUT} before 1")
+    assert "No space left" in first.run("cat /dev/zero > /var/lib/pyconsul/filler").stderr
+
+    def restarts():
+        first.run(f"head -c 300000 /dev/urandom | timeout 5 {PUT} large -")
+        return int(first.shown("NRestarts"))
+
+    wait_for(lambda: restarts() > 6, timeout_s=240, every_s=1, what="more restarts than systemd's usual limit")
+    first.ok("rm /var/lib/pyconsul/filler")
+    healthy(first, client)
+    first.ok(f"{PUT} after 1")
+    assert first.ok(PUT.replace("put", "get") + " before") == "1"
+
+
+def test_the_cluster_comes_back_after_a_reboot(site):
+    first, client, *_ = site
+    for machine in (first, client):
+        machine.power_off()
+    for machine in (client, first):
+        machine.boot()
+    healthy(first, client)
+
+
+def test_a_machine_that_cannot_be_installed_is_told_why_and_keeps_no_unit(site):
+    first, _, spare, commands = site
+    assert "needs root" in refusal(spare, "sudo -u nobody pyconsul install -init")
+    revoked = first.ok("pyconsul cluster token")
+    first.ok(f"pyconsul cluster token -revoke {revoked}")
+    assert "cluster token" in refusal(spare, f"pyconsul install -retry-join {first.address} -join-token {revoked}")
+    elsewhere = commands["client"].replace(first.address, spare.address)
+    assert "Cannot enroll yet" in refusal(spare, f"{elsewhere} -wait 7s")
+    assert spare.run(f"timeout 6 {elsewhere.removeprefix('sudo ')}").returncode == 124
+    spare.ok("chmod 700 /opt/pyconsul/lib")
+    assert "the user pyconsul cannot run" in refusal(spare, commands["client"])
+    spare.ok(f"chmod 755 /opt/pyconsul/lib && test ! -e {UNIT} && test ! -e /run/pyconsul-install")
+    assert spare.shown("ActiveState") == "inactive"
+    spare.ok("systemctl mask pyconsul")
+    assert "was not written by install" in refusal(spare, commands["client"])
+    spare.ok("systemctl unmask pyconsul")
+
+
+def test_a_server_joins_by_the_printed_line_and_keeps_its_data_over_a_removal_of_the_service(site):
+    first, _, spare, commands = site
+    assert spare.ok(commands["server"]) == "m3 is running as a server of dc1, a cluster of 3."
+    identity = spare.ok("cat /var/lib/pyconsul/node-id")
+    spare.ok(f"pyconsul install -remove && test ! -e {UNIT} && ! pgrep -u pyconsul")
+    assert spare.ok("pyconsul install").startswith("m3 is running as a server")
+    assert spare.ok("cat /var/lib/pyconsul/node-id") == identity
+
+    first.ok("pyconsul cluster remove m3")
+    assert "removed" in refusal(spare, "pyconsul install -log-level debug")
+    spare.ok("systemctl stop pyconsul && rm -r /var/lib/pyconsul/*")
+    assert "Assertion failed" in spare.run("systemctl start pyconsul").stderr
+    spare.ok("pyconsul install -remove")
