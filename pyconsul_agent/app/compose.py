@@ -164,6 +164,7 @@ class Agent:
             tokens,
             parts.make_token_file(options, env, tokens),
             self._findings.current,
+            env.clock.monotonic,
         )
         refusals = parts.make_refusals(env, self._metrics, log)
         gate = Gate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None

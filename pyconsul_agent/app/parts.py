@@ -367,7 +367,9 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
     if not wanted.enabled and not wanted.dir:
         return None
     since = "" if options.presented.undated_ui else format_date_time(env.clock.wall_ns() // 1_000_000_000)
-    settings = {"dashboards": dict(wanted.dashboard_url_templates)}
+    settings: dict[str, object] = {"dashboards": dict(wanted.dashboard_url_templates)}
+    if options.enrolled is not None:
+        settings["isEnrolled"] = True
     return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
 
 

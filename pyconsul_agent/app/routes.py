@@ -62,6 +62,7 @@ def routes(
     tokens: OwnTokens,
     token_file: TokenFile,
     findings: CurrentFindings,
+    monotonic: Callable[[], float],
 ) -> list[Route]:
     """Every route. `own` are the endpoints about the agent itself, whose answers a reload changes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
@@ -102,6 +103,7 @@ def routes(
         VirtualIPs(delegate, defaults),
         *_acls(options, delegate, defaults, token_file),
         *_enrollment(options, delegate, defaults),
+        *(_enrolled_ui(delegate, defaults, findings, uuid, monotonic) if options.enrolled else ()),
     )
     absent = () if defaults.presented.operator_usage else (USAGE,)
     return [route for family in families for route in family.routes() if route.pattern not in absent]
@@ -115,6 +117,22 @@ def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache,
     if isinstance(delegate, ClientNode):
         return ShortcutParts(delegate.reads, reads, None)
     return ShortcutParts(delegate.reads, reads, WritePath(delegate.writes, lambda caller: KV(caller, defaults).put))
+
+
+def _enrolled_ui(
+    delegate: ServerNode | ClientNode,
+    defaults: Defaults,
+    findings: CurrentFindings,
+    uuid: Callable[[], str],
+    monotonic: Callable[[], float],
+) -> Sequence[Family]:
+    from pyconsul_agent.interfaces.http.ui_enrolled import EnrolledUI
+
+    async def certificate_ends() -> dict[str, int]:
+        await findings(lambda node: False)  # which asks all members for their reports
+        return delegate.reports.certificate_ends()
+
+    return (EnrolledUI(delegate, defaults, uuid, monotonic, certificate_ends),)
 
 
 def _acls(

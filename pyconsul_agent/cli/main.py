@@ -123,6 +123,7 @@ COMMANDS: dict[str, Entry] = {
     "healthcheck": Entry("Tells whether the agent answers", "healthcheck:HEALTHCHECK"),
     "history": Entry("Shows what changed, when, and who changed it", "history:HISTORY"),
     "info": Entry("Provides debugging information for operators", "info:INFO"),
+    "install": Entry("Makes the agent a service of systemd", "install:INSTALL"),
     "intention": Entry(
         "Interact with Connect service intentions",
         group_usage=_SUB,
@@ -212,6 +213,7 @@ COMMANDS: dict[str, Entry] = {
     "tls quickstart": Entry("Makes all files for a cluster with TLS", "tls_quickstart:QUICKSTART"),
     "troubleshoot": Entry("Tells why the agent is not in its cluster", "troubleshoot:TROUBLESHOOT"),
     "troubleshoot ports": Entry("Tells which TCP ports of a host are open", "ports:PORTS"),
+    "ui": Entry("Prints an address that logs a browser in", "ui:UI"),
     "validate": Entry("Validate config files/directories", "validate:VALIDATE"),
     "version": Entry("Prints the Consul version", "version:VERSION_COMMAND"),
     "watch": Entry("Waits for changes of a view of the cluster", "watch:WATCH"),

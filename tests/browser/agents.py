@@ -1,6 +1,6 @@
 """The agents of the browser tests: dc1 has three servers and a client that failed, dc2 one server with much data.
 
-One more server is a cluster of its own, with ACLs and default deny.
+One more server is a cluster of its own, with ACLs and default deny. Another is enrolled, and has a client.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ class Addresses:
     large: str
     large_pid: int
     secured: str
+    enrolled: str
+    enrolled_data: Path
 
 
 @contextmanager
@@ -44,9 +46,9 @@ def running(program: Sequence[str], net: str, folder: Path, *flags: str, large: 
     """All of them, filled. `flags` are for the first server; without `large`, dc2 has one service only."""
     with ExitStack() as ending:
 
-        def start(number: int, name: str, *more: str) -> AgentProcess:
+        def start(number: int, name: str, *more: str, usual: Sequence[str] = ("-ui", "-hcl", SETTINGS)) -> AgentProcess:
             address = f"{net}.{number}"
-            words = words_of(program, name, address, folder / name, "-ui", "-hcl", SETTINGS, *more)
+            words = words_of(program, name, address, folder / name, *usual, *more)
             agent = AgentProcess(words, address, folder / f"{name}.log").start()
             ending.callback(agent.kill)
             return agent
@@ -60,16 +62,21 @@ def running(program: Sequence[str], net: str, folder: Path, *flags: str, large: 
         wan = ("-retry-join-wan", first, "-retry-interval-wan", "1s")
         other = start(5, "server4", "-server", "-bootstrap-expect", "1", "-datacenter", "dc2", *wan)
         secured = start(6, "secured", "-server", "-bootstrap-expect", "1", DEFAULT_DENY)
+        founder = start(7, "founder", "-init", usual=())
 
         wait(server, "/v1/catalog/nodes", lambda nodes: len(nodes) == 4)
         client.kill()
+        admin = {"X-Consul-Token": wait_for((folder / "founder" / "admin.token").read_text, timeout_s=START_S).strip()}
+        asked = ("POST", "/v1/operator/enrollment/tokens", b'{"Subject": "client", "TTL": 3600}', admin)
+        token = wait_for(lambda: founder.call(*asked).json()["Token"], timeout_s=START_S)
+        start(8, "joiner", "-retry-join", founder.address, "-join-token", token, usual=())
         fill.fill(url(server))
         wait(other, "/v1/status/leader", bool)
         fill.fill_other(url(other), large=large)
         wait(server, "/v1/catalog/datacenters", lambda found: found == ["dc1", "dc2"])
         wait(server, "/v1/health/node/client1", lambda checks: checks and checks[0]["Status"] == "critical")
         wait(secured, f"/v1/acl/tokens?token={MANAGEMENT}", lambda tokens: len(tokens) == 2)
-        yield Addresses(url(server), url(moved), url(other), other.pid, url(secured))
+        yield Addresses(url(server), url(moved), url(other), other.pid, url(secured), url(founder), folder / "founder")
 
 
 def https(folder: Path) -> tuple[str, ...]:

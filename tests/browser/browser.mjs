@@ -26,6 +26,8 @@ export const large = LARGE;
 /** The address of a lone server with ACLs and default deny, and the secret of its management token. */
 export const secured = SECURED;
 export const management = MANAGEMENT;
+/** The address of a server that was started with -init; a client has enrolled with it. */
+export const enrolled = process.env.ENROLLED ?? "";
 export const MARKUP = `<x-evil></x-evil><img src=x onerror="evil()">"'&amp;`;
 export const PHONE = { viewport: { width: 375, height: 740 }, isMobile: true, hasTouch: true };
 
@@ -139,7 +141,8 @@ function observe(page) {
   page.on("pageerror", (error) => complaints.push(error.stack));
   page.on("request", (request) => {
     const url = request.url();
-    if (![agent, moved, large, secured].some((each) => url.startsWith(`${each}/`))) complaints.push(`asked for ${url}`);
+    if (![agent, moved, large, secured, enrolled].some((each) => url.startsWith(`${each}/`)))
+      complaints.push(`asked for ${url}`);
   });
   page.on("console", (message) => {
     // The browser itself notes every answer of 400 and above here, and axe-core, which has no address, its own faults.

@@ -17,6 +17,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -73,6 +74,7 @@ def variables(request, chromium, packages, tmp_path_factory):
         yield {
             "AGENT": at.agent, "MOVED": at.moved, "LARGE": at.large, "LARGE_PID": str(at.large_pid),
             "SECURED": at.secured, "MANAGEMENT": MANAGEMENT, "CHROMIUM": chromium, "MODULES": str(packages),
+            "ENROLLED": at.enrolled, "ENROLLED_DATA": str(at.enrolled_data), "PYTHON": sys.executable,
             "FULL": "1" if request.param else "",
         }  # fmt: skip
 

@@ -1,8 +1,9 @@
 /** The parts of the overview that speak of servers, members and the agent's certificate. */
 
 import { to } from "../core/route.js";
+import { settings } from "../core/settings.js";
 import { h } from "../core/view.js";
-import { releaseOf } from "../model/members.js";
+import { releaseOf, STATES } from "../model/members.js";
 import { count, duration, number, shortDuration } from "../model/words.js";
 
 /**
@@ -13,8 +14,6 @@ import { count, duration, number, shortDuration } from "../model/words.js";
  * @typedef {{ leader?: string, peers?: string[], diagnosis?: Diagnosis }} Seen addresses, which need no token
  */
 
-/** Serf's numbers. @type {Record<number, string>} */
-const STATES = { 1: "alive", 2: "leaving", 3: "left", 4: "failed" };
 const NAMES_MAX = 5;
 /** From here on the agent's log warns too. */
 const EXPIRY_WARNED_S = 28 * 86_400;
@@ -174,12 +173,14 @@ export function certificateView(metrics) {
   const gauges = metrics.data?.Gauges ?? [];
   const left = gauges.find((gauge) => gauge.Name.endsWith("agent.tls.cert.expiry"))?.Value;
   if (left === undefined) return null;
+  // An enrolled agent's certificate lasts days; a finding tells when its renewal is overdue.
+  const isUrgent = !left || (left < EXPIRY_WARNED_S && !settings.isEnrolled);
   const urgency = left ? "word warning" : "word critical";
   return h(
     "section",
     { "aria-labelledby": "certificate", key: "certificate" },
     h("h2", { id: "certificate" }, "Certificate of this agent"),
-    h("p", { class: left < EXPIRY_WARNED_S ? urgency : "calm" }, left ? `Expires in ${duration(left)}` : "Expired"),
+    h("p", { class: isUrgent ? urgency : "calm" }, left ? `Expires in ${duration(left)}` : "Expired"),
   );
 }
 

@@ -1,5 +1,6 @@
 /** Which page an address means. */
 
+import { settings } from "../core/settings.js";
 import { overviewPage } from "./overview.js";
 import { servicesPage } from "./services.js";
 import { servicePage } from "./service.js";
@@ -12,6 +13,7 @@ import { configPage } from "./config.js";
 import { configEntryPage } from "./config-entry.js";
 import { historyPage } from "./history.js";
 import { intentionsPage } from "./intentions.js";
+import { machinesPage } from "./machines.js";
 import { policyPage } from "./policy.js";
 import { queriesPage } from "./queries.js";
 import { queryPage } from "./query.js";
@@ -50,6 +52,8 @@ export function pageMaker({ dc, section, rest }) {
       return first ? named(servicePage, first, second) : named(servicesPage);
     case "nodes":
       return first ? named(nodePage, first) : named(nodesPage);
+    case "machines":
+      return named(settings.isEnrolled ? machinesPage : unknownPage);
     case "kv":
       return named(keysPage);
     case "intentions":

@@ -2,6 +2,7 @@
 
 import { ask, Refusal } from "../core/api.js";
 import { go, to, toKey } from "../core/route.js";
+import { settings } from "../core/settings.js";
 import { h } from "../core/view.js";
 import { matcher, NODES, SERVICES } from "../model/catalog.js";
 import { openDialog } from "./dialog.js";
@@ -17,6 +18,7 @@ const PAGES = {
   intentions: "Intentions",
   config: "Config entries",
   queries: "Prepared queries",
+  ...(settings.isEnrolled && { machines: "Machines" }),
   history: "History",
   "acls/tokens": "Tokens",
   "acls/policies": "Policies",

@@ -2,6 +2,7 @@
 
 import { connection } from "../core/connection.js";
 import { go, route, to, toDatacenter } from "../core/route.js";
+import { settings } from "../core/settings.js";
 import { token } from "../core/token.js";
 import { h } from "../core/view.js";
 import { mark } from "./icon.js";
@@ -13,6 +14,7 @@ const SECTIONS = [
   ["overview", "Overview"],
   ["services", "Services"],
   ["nodes", "Nodes"],
+  ...(settings.isEnrolled ? [["machines", "Machines"]] : []),
   ["kv", "Key/Value"],
   ["intentions", "Intentions"],
   ["config", "Config entries"],

@@ -1,0 +1,57 @@
+"""`ui`: the address of the web interface, with a code that logs one browser in."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR
+from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.recovery_token import clients
+
+CURE = "run this as root on a server, or give a token with acl:write"
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Print the address alone on standard output."""
+    at_most(arguments, 0)
+    with failing("Error", APIError):
+        api, told = _accepted(context)
+        wanted = (told.get("DebugConfig") or {}).get("UIConfig") or {}
+        if not wanted.get("Enabled", True):
+            raise Failure("Error: this agent serves no web interface: set ui_config { enabled = true } and reload it")
+        if api.connection.unix_path:
+            raise Failure("Error: a browser cannot open a Unix socket: give -http-addr with a host and a port")
+        address = api.url(f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/"))
+        answer = api.request("POST", "/v1/internal/ui/login-code")
+        if answer.status == 404:
+            context.say(address)
+            context.err.write("This address logs nobody in: only enrolled agents make login codes.\n")
+            return 0
+        if answer.status == 403:
+            raise Failure(f"Error: the token may not make a login code: {CURE}")
+        made = answer.expect_ok().json()
+    context.say(f"{address}#login={made['Code']}")
+    context.err.write(f"It logs one browser in as an administrator, within {made['TTL'] // 60} minutes.\n")
+    return 0
+
+
+def _accepted(context: Context) -> tuple[API, Any]:
+    """The first client that the agent tells about itself, and what it tells. Raises APIError and Failure."""
+    problems: list[str] = []
+    for api in clients(context, problems, ADMIN_FILE):
+        if (answer := api.get("/v1/agent/self")).status != 403:
+            return api, answer.expect_ok().json()
+    raise Failure(f"Error: {'; '.join([answer.body.decode(errors='replace').strip(), *problems, CURE])}")
+
+
+UI = Command(
+    "consul ui [options]",
+    "Prints an address of the web interface that logs one browser in. It holds a code that works once and for a few "
+    "minutes, which the page exchanges for a management token that expires.",
+    run,
+    (DATA_DIR,),
+    groups="C",
+)

@@ -1,0 +1,77 @@
+"""The web interface's routes on enrolled agents: the login by a code, and the machines' certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from hashlib import sha256
+
+from pyconsul_agent.acl.access import ANYONE, needs
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers
+from pyconsul_agent.interfaces.http.params import Defaults, token_of
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
+from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.structs.acl import ACLToken, ACLTokenPolicyLink
+from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
+from pyconsul_agent.structs.acl_methods import TOKEN_SET
+from pyconsul_agent.structs.acl_requests import ACLTokenSetRequest
+from pyconsul_agent.structs.base import Duration
+
+PREFIX = "/v1/internal/ui/"
+CODE_TTL_S = 300
+CODES_MAX = 64
+CODE_BYTES_MAX = 256
+LOGIN_TOKEN = ACLToken(
+    description="Login by pyconsul ui",
+    policies=(ACLTokenPolicyLink(id=MANAGEMENT_POLICY.id),),
+    expiration_ttl=Duration(8 * 3600 * 10**9),
+)
+
+
+class EnrolledUI(ServerHandlers):
+    """The handlers. A code is in this agent's memory alone, and is worth no more than the token that asked for it."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        defaults: Defaults,
+        uuid: Callable[[], str],
+        monotonic: Callable[[], float],
+        certificate_ends: Callable[[], Awaitable[Mapping[str, int]]],
+    ) -> None:
+        super().__init__(caller, defaults)
+        self._uuid = uuid
+        self._monotonic = monotonic
+        self._certificate_ends = certificate_ends
+        self._codes: BoundedCache[bytes, tuple[float, str]] = BoundedCache(CODES_MAX)
+        """By the hash of a code: when it ends, and the secret of its maker."""
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(f"{PREFIX}certificates", (("GET", self.certificates),), needs("acl:write")),
+            Route(f"{PREFIX}login-code", (("POST", self.make_code),), needs("acl:write")),
+            Route(f"{PREFIX}login", (("POST", self.login),), ANYONE, body_bytes_max=CODE_BYTES_MAX, decodes_body=False),
+        ]
+
+    async def certificates(self, request: Request) -> Response:
+        """On an enrolled agent: when the certificate of each machine that answers ends, in Unix seconds."""
+        return self._json(await self._certificate_ends(), request)
+
+    async def make_code(self, request: Request) -> Response:
+        """On an enrolled agent: a `Code` for one login at this agent, good for `TTL` seconds."""
+        code = self._uuid()
+        ends = self._monotonic() + CODE_TTL_S
+        self._codes.put(sha256(code.encode()).digest(), (ends, token_of(request, self._defaults)))
+        return self._json({"Code": code, "TTL": CODE_TTL_S}, request)
+
+    async def login(self, request: Request) -> Response:
+        """On an enrolled agent: exchange the code in the body for a management token that lasts 8 hours."""
+        ends, maker = self._codes.pop(sha256(request.body).digest(), (None, ""))
+        if ends is None or ends <= self._monotonic():
+            raise HTTPError(403, "This login address is used up or has expired: `pyconsul ui` prints a new one.")
+        asked = ACLTokenSetRequest(
+            datacenter=self._defaults.datacenter, acl_token=LOGIN_TOKEN, create=True, token=maker
+        )
+        made = await self._caller.call(TOKEN_SET, asked)
+        return self._json(made, request)

@@ -1,0 +1,67 @@
+"""The web interface's routes on enrolled agents: codes that log in once, and the ends of certificates."""
+
+import asyncio
+import json
+
+from pyconsul_agent.interfaces.http.ui_enrolled import CODE_TTL_S, PREFIX
+from tests.sim.enrollment_support import simulate
+
+
+async def new_code(site, token=None):
+    status, text = await site.said(f"POST {PREFIX}login-code", token=token)
+    assert status == 200, text
+    site.secrets.add(code := json.loads(text)["Code"])
+    return code
+
+
+def login(site, code):
+    return site.said(f"POST {PREFIX}login", code, token="")
+
+
+def test_a_code_gives_one_token_which_expires_and_is_not_the_admin_token():
+    async def scenario(site):
+        await site.serving(await site.found())
+        code = await new_code(site)
+        assert (await site.said("GET /v1/acl/tokens", token=code))[0] == 403
+        assert [(await login(site, wrong))[0] for wrong in ("", code[:-1], site.admin)] == [403] * 3
+        answers = sorted(await asyncio.gather(login(site, code), login(site, code)))
+        assert [status for status, _ in answers] == [200, 403]
+        site.secrets.add(secret := json.loads(answers[0][1])["SecretID"])
+        assert site.admin not in answers[0][1]
+        assert (await site.said("GET /v1/acl/tokens", token=secret))[0] == 200
+        site.jump(8 * 3600 + 1)
+        assert (await site.said("GET /v1/acl/tokens", token=secret))[0] == 403
+
+    simulate(scenario)
+
+
+def test_a_code_needs_acl_write_and_ends_with_its_time_or_its_maker():
+    async def scenario(site):
+        node = await site.found()
+        await site.serving(node)
+        for token in ("", site.grant(node)["AgentToken"], site.read(node, "recovery.token").strip()):
+            assert (await site.said(f"POST {PREFIX}login-code", token=token))[0] == 403
+            assert (await site.said(f"GET {PREFIX}certificates", token=token))[0] == 403
+        maker = await site.ok("PUT /v1/acl/token", {"Policies": [{"Name": "global-management"}]})
+        orphan, late = await new_code(site, maker["SecretID"]), await new_code(site)
+        await site.ok(f"DELETE /v1/acl/token/{maker['AccessorID']}")
+        assert (await login(site, orphan))[0] == 403
+        await asyncio.sleep(CODE_TTL_S)
+        assert (await login(site, late))[0] == 403
+
+    simulate(scenario)
+
+
+def test_certificates_are_those_that_living_machines_hold():
+    async def scenario(site):
+        server = await site.found()
+        await site.serving(server)
+        client = await site.join(await site.token())
+        held = {node.name: site.grant(node)["Ends"] for node in (server, client)}
+        for node in (server, client):
+            assert await site.ok(f"GET {PREFIX}certificates", at=node) == held
+        client.kill()
+        await asyncio.sleep(30)
+        assert await site.ok(f"GET {PREFIX}certificates") == {"n1": held["n1"]}
+
+    simulate(scenario)

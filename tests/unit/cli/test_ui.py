@@ -1,0 +1,53 @@
+"""`ui`: the address that it prints, and what it says when there is none."""
+
+import io
+import json
+
+import pytest
+
+from pyconsul_agent.cli.http_api import API, Response
+from pyconsul_agent.cli.main import main
+
+CODE = Response(200, b'{"Code": "once", "TTL": 300}')
+
+
+def itself(**ui_config):
+    return Response(200, json.dumps({"DebugConfig": {"UIConfig": ui_config}}).encode())
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    (tmp_path / "admin.token").write_text("secret\n")
+
+    def command(*answers):
+        left, out, err = list(answers), io.StringIO(), io.StringIO()
+        monkeypatch.setattr(API, "request", lambda *_, **__: left.pop(0))
+        code = main(["ui", f"-data-dir={tmp_path}"], out=out, err=err, stdin=io.BytesIO(), environ={})
+        return code, out.getvalue(), err.getvalue()
+
+    return command
+
+
+@pytest.mark.parametrize("path", ["/ui/", "/a/b/", "/"])
+def test_the_code_is_in_the_fragment_which_no_server_is_sent(run, path):
+    assert run(itself(Enabled=True, ContentPath=path), CODE)[:2] == (0, f"http://127.0.0.1:8500{path}#login=once\n")
+
+
+def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
+    code, out, err = run(itself(Enabled=True, ContentPath="/ui/"), Response(404, b""))
+    assert (code, out) == (0, "http://127.0.0.1:8500/ui/\n")
+    assert "logs nobody in" in err
+
+
+@pytest.mark.parametrize(
+    ("answers", "cure"),
+    [
+        ([itself(Enabled=False)], "ui_config { enabled = true }"),
+        ([Response(403, b"ACL not found")] * 2, "ACL not found; run this as root on a server"),
+        ([itself(Enabled=True), Response(403, b"")], "give a token with acl:write"),
+    ],
+)
+def test_a_refusal_is_one_line_with_the_cure(run, answers, cure):
+    code, out, err = run(*answers)
+    assert (code, out, err.count("\n")) == (1, "", 1)
+    assert cure in err
