@@ -28,6 +28,7 @@ def defaults(role: str) -> Mapping[str, Any]:
             "internal_rpc": {"verify_incoming": True, "verify_server_hostname": True},
             "grpc": {"use_auto_cert": True},
         },
+        "rejoin_after_leave": True,  # the server that `-retry-join` names may be gone by the next start
         "connect": {"enabled": True},
         "ports": {"grpc": 8502, "serf_wan": -1},
         "performance": {"raft_multiplier": 1},

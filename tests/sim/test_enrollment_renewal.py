@@ -37,6 +37,17 @@ def test_a_server_without_a_quorum_renews_its_own_certificate_and_a_clients():
     simulate(scenario)
 
 
+def test_a_client_that_left_returns_without_the_one_server_that_it_names():
+    async def scenario(site):
+        named, *_, client = await site.whole()
+        assert await client.leave()
+        named.kill()
+        client.start()
+        await site.serving(client, within_s=20)
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("years", [1, 6], ids=["certificates ended", "the CA too"])
 def test_a_cluster_returns_after_years_switched_off(years):
     async def scenario(site):
