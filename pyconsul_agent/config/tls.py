@@ -63,7 +63,12 @@ def settled(options: Options) -> Options:
 
 
 def grpc_follows_https(options: Options) -> bool:
-    """Before `ports.grpc_tls` existed, `ports.grpc` spoke TLS whenever HTTPS did."""
+    """Before `ports.grpc_tls` existed, `ports.grpc` spoke TLS whenever HTTPS did.
+
+    Not on the loopback of an enrolled agent: its proxies rely on that port, and would have to follow a CA that rotates.
+    """
+    if options.enrolled and all((ip := parse_ip(each)) and ip.is_loopback for each in options.resolved.grpc):
+        return False
     return options.ports.https > 0 and options.ports.grpc_tls <= 0 and not options.presented.separate_grpc_tls
 
 

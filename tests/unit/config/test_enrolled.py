@@ -4,6 +4,7 @@ import pytest
 
 from pyconsul_agent.cli.commands.agent import sources_of
 from pyconsul_agent.config.configure import configure
+from pyconsul_agent.config.tls import grpc_follows_https
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError, DecodeError
@@ -48,6 +49,15 @@ def test_the_defaults_are_secure_and_the_configuration_changes_them(options):
     assert found.performance.raft_multiplier == 1
     assert options({"init": True, "hcl": ["performance { raft_multiplier = 3 }"]}).performance.raft_multiplier == 3
     assert options({}).enrolled is None
+
+
+@pytest.mark.parametrize(
+    ("given", "has_tls"),
+    [({"init": True}, False), ({"init": True, "client": "0.0.0.0"}, True), ({}, True)],
+    ids=["enrolled", "enrolled and open to the network", "not enrolled"],
+)
+def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(options, given, has_tls):
+    assert grpc_follows_https(options({**given, "hcl": ["ports { https = 8501 }"]})) is has_tls
 
 
 @pytest.mark.parametrize(
