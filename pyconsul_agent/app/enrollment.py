@@ -16,6 +16,7 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Issued
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.runtime.enrollment.ca_copy import keep_ca_copy
 from pyconsul_agent.runtime.enrollment.holdings import Holdings, own_key
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal, Seeds
@@ -76,6 +77,8 @@ class Enrollment:
         seeds = Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
         renewal = Renewal(holdings, exchange_of(options, env, holdings.key), seeds, lan, env, self._log, fatal)
         tasks.start(renewal.keep(), "enrollment's file")
+        if options.enrollment.ca_copy:
+            tasks.start(keep_ca_copy(options.enrollment.ca_copy, holdings, env, self._log), "copy of the CA")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
         else:

@@ -447,9 +447,10 @@ class History:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnrollmentOptions:
-    """`enrollment`: what the servers of an enrolled cluster sign."""
+    """`enrollment`: the certificates of an enrolled cluster."""
 
     certificate_ttl: float = duration(168 * HOUR_S)
+    ca_copy: str = text()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -170,6 +170,7 @@ def process(options):
 
 
 ELSEWHERE = {
+    "enrollment.ca_copy": ("tests/sim/test_enrollment_ca_copy.py", "def test_the_copy_follows"),
     "enrollment.certificate_ttl": ("tests/sim/test_enrollment_renewal.py", "def test_certificates_are_renewed"),
     "external_checks.failures_before_critical": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
     "external_checks.success_before_passing": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
