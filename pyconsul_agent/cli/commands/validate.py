@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 VALID_ELSEWHERE = "The configuration has no mistake, but no agent starts with it until what is missing above is there."
 
 
-def warnings_of(context: Context, paths: Sequence[str], config_format: str) -> list[str]:
+def warnings_of(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> list[str]:
     """The warnings about a configuration that is valid. Raises ConfigError."""
-    return judged(context, paths, config_format)[1]
+    return judged(context, paths, config_format, **assumed)[1]
 
 
 def judged(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> tuple[Options, list[str]]:
@@ -42,8 +42,9 @@ def run(context: Context, paths: Sequence[str]) -> int:
 
     if not paths:
         return context.complain("Must specify at least one config file or directory")
+    assumed = {"data_dir": context.text("data-dir")} if context.text("data-dir") else {}
     with failing("Config validation failed", ConfigError):
-        warnings = warnings_of(context, paths, context.text("config-format"))
+        warnings = warnings_of(context, paths, context.text("config-format"), **assumed)
     if not context.on("quiet"):
         for warning in warnings:
             context.complain(warning)
@@ -68,6 +69,7 @@ VALIDATE = Command(
     run,
     (
         Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
+        Flag("data-dir", "string", "Data directory, if no file names one. It tells whether the agent is enrolled."),
         Flag("quiet", "bool", "Say nothing when valid."),
     ),
 )

@@ -150,6 +150,21 @@ def test_validate_refuses_what_no_agent_starts_with(block, reason, tmp_path):
     assert f"{file}" in err.getvalue()
 
 
+def test_validate_takes_the_data_directory_that_the_files_leave_to_a_flag(tmp_path):
+    file = tmp_path / "agent.hcl"
+    file.write_text('bind_addr = "127.0.0.1"')
+
+    def judged(*flags):
+        err = io.StringIO()
+        main(["validate", *flags, str(file)], out=io.StringIO(), err=err, environ={}, make_env=real_env)
+        return err.getvalue()
+
+    assert "data_dir cannot be empty" in judged()
+    assert judged(f"-data-dir={tmp_path}") == ""
+    (tmp_path / "enrollment.json").write_text("{")
+    assert "enrollment.json is damaged" in judged(f"-data-dir={tmp_path}")
+
+
 def test_configtest_is_silent_when_valid():
     assert run(["configtest", "-config-file", "ok.json"]) == (0, "", "")
     assert run(["configtest", "-config-file", "bad.json"])[0] == 1
