@@ -65,10 +65,16 @@ def online() -> Iterator[None]:
     if _outer is None:
         yield
         return
-    before = os.open(CURRENT, os.O_RDONLY)
-    go_online()
-    try:
+    with inside(f"/proc/self/fd/{_outer}"):
         yield
-    finally:
-        _enter(before)
-        os.close(before)
+
+
+@contextmanager
+def inside(namespace: str) -> Iterator[None]:
+    """This thread in the network that a file of /proc names. Raises OSError."""
+    with open(CURRENT, "rb") as before, open(namespace, "rb") as other:
+        _enter(other.fileno())
+        try:
+            yield
+        finally:
+            _enter(before.fileno())

@@ -42,6 +42,28 @@ class Reply:
         return json.loads(self.body)
 
 
+def call(
+    address: str,
+    port: int,
+    method: str,
+    path: str,
+    body: bytes | None = None,
+    headers: Mapping[str, str] | None = None,
+    *,
+    timeout_s: float = HTTP_TIMEOUT_S,
+) -> Reply:
+    """One request on a connection of its own. Raises OSError when there is no answer."""
+    connection = http.client.HTTPConnection(address, port, timeout=timeout_s)
+    try:
+        connection.request(method, path, body=body, headers=dict(headers or {}))
+        answer = connection.getresponse()
+        return Reply(answer.status, answer.read(), {name.lower(): value for name, value in answer.getheaders()})
+    except http.client.HTTPException as error:
+        raise OSError(f"{type(error).__name__}: {error}") from error
+    finally:
+        connection.close()
+
+
 def words_of(program: Sequence[str], name: str, address: str, data_dir: Path | str, *flags: str) -> list[str]:
     """The command line of an agent that lives at `address` alone."""
     return [
@@ -135,15 +157,7 @@ class AgentProcess:
         timeout_s: float = HTTP_TIMEOUT_S,
     ) -> Reply:
         """One request on a connection of its own. Raises OSError when there is no answer."""
-        connection = http.client.HTTPConnection(self.address, self.http_port, timeout=timeout_s)
-        try:
-            connection.request(method, path, body=body, headers=dict(headers or {}))
-            answer = connection.getresponse()
-            return Reply(answer.status, answer.read(), {name.lower(): value for name, value in answer.getheaders()})
-        except http.client.HTTPException as error:
-            raise OSError(f"{type(error).__name__}: {error}") from error
-        finally:
-            connection.close()
+        return call(self.address, self.http_port, method, path, body, headers, timeout_s=timeout_s)
 
     # --- looking at it --------------------------------------------------------------------------------------------
 
