@@ -1,5 +1,4 @@
-# Agents need `telemetry { prometheus_retention_time = "60s", disable_hostname = true }`; with host names in their names
-# gauges of several agents are not comparable. Prometheus finds the servers in the catalog of any agent.
+# For Prometheus on a machine with a client agent. docs/recipes/monitoring.md prepares the servers, and fills in the token.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -8,13 +7,20 @@ scrape_configs:
   - job_name: consul
     metrics_path: /v1/agent/metrics
     params: {format: [prometheus]}
+    bearer_token: TOKEN
+    scheme: https
+    tls_config:
+      ca_file: /var/lib/pyconsul-ca/ca.pem
+      # The certificates of all servers have this name, and those of clients do not.
+      server_name: server.dc1.consul
     consul_sd_configs:
       - server: 127.0.0.1:8500
+        token: TOKEN
         services: [consul]
     relabel_configs:
-      # The catalog has the servers' port 8300; their metrics are on the HTTP port.
+      # The catalog has the servers' port 8300; their metrics are on the HTTPS port.
       - source_labels: [__meta_consul_address]
-        replacement: $1:8500
+        replacement: $1:8501
         target_label: __address__
       - source_labels: [__meta_consul_node]
         target_label: instance

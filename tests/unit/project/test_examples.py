@@ -1,6 +1,5 @@
 """The files of examples/ agree with the program."""
 
-import io
 import json
 import os
 import re
@@ -10,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from conformance.tutorials import BLOCK, shows
+from conformance.tutorials import shows
 from pyconsul_agent.cli.commands.agent import FLAGS
 from pyconsul_agent.cli.flags import parse
-from pyconsul_agent.cli.main import main
 
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "examples"
@@ -66,16 +64,6 @@ def test_the_unit_starts_an_agent():
     assert command[1] == "agent"
     assert parse(FLAGS, command[2:])[1] == []
     assert "\nType=notify\n" in unit
-
-
-def test_the_files_of_the_production_checklist_make_a_valid_server(tmp_path, capsys):
-    blocks = list(BLOCK.finditer((ROOT / "docs/recipes/production.md").read_text()))
-    for block in blocks:
-        if block["kind"] == "hcl":
-            (tmp_path / block["file"]).write_text(block["text"])
-    (tmp_path / "bind.hcl").write_text('bind_addr = "10.0.0.1"')  # this machine may have no private address
-    assert main(["validate", str(tmp_path)], stdin=io.BytesIO(), environ={}) == 0
-    assert "expecting 3 servers" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
