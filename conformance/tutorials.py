@@ -26,7 +26,7 @@ from tests.support.processes import ROOT
 
 PAGES = ("README.md", "docs/learn/python.md", "docs/learn/tutorial.md", "docs/checks.md", "docs/protocol/dns.md")
 BLOCK = re.compile(
-    r"(?:`(?P<file>[\w.-]+)`:\n\n)?^```(?P<kind>\w+)\n(?P<text>.*?)^```\n(?:\n```text\n(?P<output>.*?)^```$)?",
+    r"(?:`(?P<file>[\w./-]+)`:\n\n)?^```(?P<kind>\w+)\n(?P<text>.*?)^```\n(?:\n```text\n(?P<output>.*?)^```$)?",
     re.MULTILINE | re.DOTALL,
 )
 REPEAT_S, PAGE_S = 45.0, 300.0

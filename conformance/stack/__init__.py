@@ -1,1 +1,1 @@
-"""Nomad, Vault, Envoy, Traefik and consul-template on one cluster, as the recipes of the manual set them up."""
+"""The recipes of the manual, word for word, on the cluster that its production page builds."""

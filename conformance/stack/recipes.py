@@ -1,39 +1,56 @@
-"""A page of docs/recipes, followed word for word: its files are written and its commands run, in the page's order."""
+"""A page of the manual, followed word for word on machines."""
 
 from __future__ import annotations
 
-import re
-import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
+from conformance.stack.machines import Machine
+from conformance.tutorials import BLOCK
 from tests.support.processes import ROOT
-
-BLOCK = re.compile(r"(?:`(?P<file>[\w.-]+)`:\n\n)?^```(?P<kind>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)
-COMMANDS_TIMEOUT_S = 120
 
 
 class Recipe:
-    """A block after "`NAME`:" is that file; one of the kind `sh` has commands."""
+    """docs/recipes/NAME.md. A block of the kind `sh` has commands, and one after "`FILE`:" is that file.
 
-    def __init__(self, name: str, folder: Path, environ: Mapping[str, str]) -> None:
-        self._folder, self._environ = folder, environ
-        self.scripts = []
-        """The blocks of commands that have not run yet."""
-        for block in BLOCK.finditer((ROOT / "docs" / "recipes" / f"{name}.md").read_text()):
-            if block["kind"] == "sh":
-                self.scripts.append(block["text"])
-            else:
-                (folder / block["file"]).write_text(block["text"])
+    As in a terminal that stays open, a machine keeps its variables, functions and umask from one block to the next.
+    """
 
-    def run_next(self) -> str:
-        """What the next commands print. Raises ValueError if one fails; they are then still the next."""
-        done = subprocess.run(
-            ["bash", "-euo", "pipefail", "-c", self.scripts[0]],
-            cwd=self._folder, env=self._environ, stdin=subprocess.DEVNULL, capture_output=True, text=True,
-            timeout=COMMANDS_TIMEOUT_S,
-        )  # fmt: skip
-        if done.returncode:
-            raise ValueError(f"{self.scripts[0].splitlines()[0]} ...: {(done.stdout + done.stderr)[-600:]}")
-        del self.scripts[0]
-        return done.stdout
+    def __init__(self, name: str) -> None:
+        blocks = list(BLOCK.finditer((ROOT / "docs" / "recipes" / f"{name}.md").read_text()))
+        self._terminal = f"/run/terminal-{Path(name).name}"
+        self._scripts = [block["text"] for block in blocks if block["kind"] == "sh"]
+        self._files = {block["file"]: block["text"] for block in blocks if block["file"] and block["kind"] != "sh"}
+        self.left = [*self._scripts, *self._files]
+        """The commands that have not run yet, and the files that are not written."""
+
+    def write(self, name: str, *machines: Machine) -> None:
+        """Put a file of the page on machines."""
+        for machine in machines:
+            machine.write(name, self._files[name])
+        self._note(name)
+
+    def run(self, words: str, machine: Machine, fill: Mapping[str, str] | None = None) -> str:
+        """What the one block with these `words` prints. `fill` replaces its placeholders. Raises ValueError."""
+        found = [script for script in self._scripts if words in script]
+        assert len(found) == 1, f"{len(found)} blocks have `{words}`"
+        script = found[0]
+        for placeholder, value in (fill or {}).items():
+            assert placeholder in script, f"no {placeholder} in {script}"
+            script = script.replace(placeholder, value)
+        kept = self._terminal
+        printed = machine.run(f"[ ! -e {kept} ] || . {kept}\n{script}{{ export -p; declare -f; umask -p; }} > {kept}")
+        self._note(found[0])
+        return printed
+
+    def _note(self, done: str) -> None:
+        self.left = [each for each in self.left if each != done]
+
+
+@contextmanager
+def whole(name: str) -> Iterator[Recipe]:
+    """A page of which every command must have run, and every file be written, by the end of the block."""
+    recipe = Recipe(name)
+    yield recipe
+    assert recipe.left == [], f"the test leaves out a part of {name}.md"

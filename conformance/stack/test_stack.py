@@ -1,16 +1,44 @@
 """The recipes for Nomad, Vault, Traefik and consul-template work as they are printed."""
 
-import sys
-
 import pytest
 
-from conformance.stack.site import isolated
-from conformance.stack.walk import programs
+from conformance.clients.installs import go_program
+from conformance.stack.enrolled import EnrolledCluster
+from conformance.stack.recipes import whole
+from conformance.stack.traffic import billing
+from conformance.stack.walk import Walk, provide_programs
 from tests.support.tiers import in_ci, in_full
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.parametrize(("version", "short"), [in_ci("", True), in_full("", False), in_full("1.22", False, id="1.22")])
-def test_a_job_is_served_through_rotation_and_failover(version, short):
-    programs(short=short)  # inside, nothing can be fetched
-    script = f"from conformance.stack.walk import follow; follow({version!r}, short={short})"
-    assert isolated([sys.executable, "-c", script]) == 0
+def test_a_job_is_served_through_rotation_and_failover(lan, version, short):
+    plugins = provide_programs(lan)
+    cluster = EnrolledCluster(lan, f'present_version = "{version}"' if version else "")
+    walk = Walk(cluster, plugins)
+    with billing(cluster.client):
+        walk.start()
+        walk.job()
+        walk.rotation(short=short)
+        if not short:
+            walk.agents_rotation()
+        walk.quiet("no agent has logged a warning or an error so far")
+        walk.failover()
+        if not short:
+            walk.sealed()
+        walk.stop_job()
+        if not short:
+            walk.traefik()
+        walk.stop()
+
+
+@pytest.mark.long
+def test_consul_template_renders_with_the_token_of_an_application(lan):
+    lan.provide("consul-template", go_program("template", "github.com/hashicorp/consul-template"))
+    cluster = EnrolledCluster(lan)
+    cluster.application_token()
+    cluster.production.run("services register", cluster.client)
+    wait_for(lambda: cluster.api("GET /v1/health/service/web?passing"), "web is in the catalog")
+    with whole("consul-template") as page:
+        page.write("upstream.tpl", cluster.client)
+        assert "# Shop\nserver 10.0.0.11:8080;" in page.run("-once", cluster.client)

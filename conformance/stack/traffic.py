@@ -7,10 +7,11 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
 
-from conformance.stack.site import HOST, PATIENCE_S
-from tests.support.waiting import until
+from conformance.stack.machines import Machine
+from tests.support.waiting import PATIENCE_S, until
 
 ANSWER = "api billing"
 PAUSE_S = 0.1
@@ -24,9 +25,11 @@ class _Billing(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def billing() -> Iterator[None]:
+def billing(machine: Machine) -> Iterator[None]:
     """Answers with its name."""
-    with ThreadingHTTPServer((HOST, 9000), _Billing) as server:
+    with machine.inside():
+        server = ThreadingTCPServer((machine.address, 9000), _Billing)
+    with server:
         threading.Thread(target=server.serve_forever, args=(0.1,)).start()
         try:
             yield
@@ -34,10 +37,12 @@ def billing() -> Iterator[None]:
             server.shutdown()
 
 
-def ask() -> str:
+def ask(machine: Machine) -> str:
     """At the ingress gateway: the body of a success, else the status or the error."""
-    connection = http.client.HTTPConnection(HOST, 8080, timeout=20)
+    connection = http.client.HTTPConnection(machine.address, 8080, timeout=20)
     try:
+        with machine.inside():
+            connection.connect()
         connection.request("GET", "/", headers={"Host": "web.ingress.consul"})
         reply = connection.getresponse()
         return reply.read().decode() if reply.status == 200 else str(reply.status)
@@ -48,14 +53,14 @@ def ask() -> str:
 
 
 @contextmanager
-def traffic() -> Iterator[Counter[str]]:
+def traffic(machine: Machine) -> Iterator[Counter[str]]:
     """Counts the answers to a request every 0.1 s. Each makes new TLS connections to `api` and to `billing`."""
     answers: Counter[str] = Counter()
     ended = threading.Event()
 
     def run() -> None:
         while not ended.wait(PAUSE_S):
-            answers[ask()] += 1
+            answers[ask(machine)] += 1
 
     thread = threading.Thread(target=run)
     thread.start()

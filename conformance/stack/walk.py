@@ -1,7 +1,4 @@
-"""Nomad, Vault and Envoy on three servers and a client agent with ACLs and TLS, by the recipes of the manual.
-
-It runs inside namespaces without a way out.
-"""
+"""Nomad, Vault and Envoy on the client machine of an enrolled cluster, by the recipes of the manual."""
 
 from __future__ import annotations
 
@@ -9,18 +6,18 @@ import json
 import re
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from conformance.clients.installs import conda_programs, go_program, python_client
-from conformance.stack.site import HOST, LOCAL, PATIENCE_S, Site
-from conformance.stack.traffic import ANSWER, ask, billing, traffic
-from tests.support.processes import OURS, ROOT, AgentProcess
+from conformance.clients.installs import conda_programs, python_client
+from conformance.stack.enrolled import EnrolledCluster
+from conformance.stack.machines import COMMANDS, Lan, Machine
+from conformance.stack.recipes import Recipe, whole
+from conformance.stack.traffic import ANSWER, ask, traffic
+from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
 
-FOLDER = Path("/run/stack")
-"""It ends with the namespaces, and is short enough for the paths of Nomad's sockets."""
+LOCAL = "127.0.0.1"
 PROXIES = {"api": 19001, "web": 19001, "edge": 19000, "egress": 19000}
 """With the port that Nomad gives each admin interface."""
 LOUD = re.compile(r"\[(?:WARN|ERROR)\]")
@@ -28,8 +25,6 @@ CHECK_FAILS = re.compile(r"Check (?:is now critical|socket connection failed|mis
 """Of a task that is still starting or has already stopped: news about the task, not about the agent."""
 STALL = re.compile(r"Refuting a suspect message|Was able to connect to node but other probes failed")
 """An agent had no processor while it was probed: news about the machine."""
-NO_LEADER = re.compile(r"no cluster leader", re.IGNORECASE)
-"""The first server waits for the third, which takes its time to start on a busy machine."""
 RETURN = re.compile(r"Refuting (?:an alive|a dead) message")
 """Of a server that was killed, whenever a pool tells it of its earlier life."""
 LEAF = re.compile(r'"certificate_chain": \{\s*"inline_string": "([^"]+)"')
@@ -37,16 +32,17 @@ LEAF = re.compile(r'"certificate_chain": \{\s*"inline_string": "([^"]+)"')
 
 def soon(look: Callable[[], Any], what: str) -> Any:
     """Its first true result. Raises AssertionError."""
-    return wait_for(look, timeout_s=PATIENCE_S, every_s=0.25, what=what)
+    return wait_for(look, what, every_s=0.25)
 
 
 class Walk:
-    """The steps, in their order."""
+    """The steps, in their order. `plugins` is the folder of the CNI plugins."""
 
-    def __init__(self, site: Site, prefix: Path) -> None:
-        self.site, self._prefix = site, prefix
-        self._vault, self._nomad = site.recipe("vault"), site.recipe("nomad")
-        self._read: dict[AgentProcess, int] = {}
+    def __init__(self, cluster: EnrolledCluster, plugins: Path) -> None:
+        self._cluster, self._plugins = cluster, plugins
+        self._server, self._host = cluster.servers[0], cluster.client
+        self._vault, self._nomad = Recipe("vault"), Recipe("nomad")
+        self._read: dict[Machine, int] = {}
         self._allocations: dict[str, str] = {}
 
     def quiet(self, step: str, but: re.Pattern[str] | None = None) -> None:
@@ -56,148 +52,170 @@ class Walk:
 
     def _loud(self) -> list[str]:
         found = []
-        for agent in (*self.site.servers, self.site.client):
-            lines = agent.log().splitlines()
-            found += [f"{agent.log_path.stem}: {line}" for line in lines[self._read.get(agent, 0) :]]
-            self._read[agent] = len(lines)
+        for machine in self._cluster.lan.machines:
+            lines = machine.log().splitlines()
+            found += [f"{machine}: {line}" for line in lines[self._read.get(machine, 0) :]]
+            self._read[machine] = len(lines)
         return [line for line in found if LOUD.search(line) and not (CHECK_FAILS.search(line) or STALL.search(line))]
 
+    def _api(self, line: str, body: object = None) -> Any:
+        return self._cluster.api(line, body, at=self._host)
+
+    def _ask(self) -> str:
+        return ask(self._host)
+
+    def _ask_nomad(self, path: str) -> Any:
+        return self._host.call(f"GET {path}", port=4646).json()
+
     def _root(self) -> Any:
-        return next(each for each in self.site.api("GET /v1/connect/ca/roots")["Roots"] if each["Active"])
+        return next(each for each in self._api("GET /v1/connect/ca/roots")["Roots"] if each["Active"])
 
     def _admin(self, proxy: str, path: str) -> str:
         """An answer of the admin interface of an Envoy, which listens inside its allocation."""
         place = f"--net=/run/netns/{self._allocations[proxy]}"
-        return self.site.run("nsenter", place, "curl", "-fsS", f"http://127.0.0.2:{PROXIES[proxy]}{path}")
+        return self._host.run(f"nsenter {place} curl -fsS 'http://127.0.0.2:{PROXIES[proxy]}{path}'")
 
-    def _start_nomad(self, name: str, role: dict[str, Any]) -> AgentProcess:
-        advertise = dict.fromkeys(("http", "rpc", "serf"), LOCAL)
+    def _start_nomad(self, name: str, role: dict[str, Any]) -> None:
         config = {
-            "data_dir": str(FOLDER / name),
+            "data_dir": f"/run/{name}",  # short enough for the paths of its sockets
             "bind_addr": LOCAL,
-            "advertise": advertise,
+            "advertise": dict.fromkeys(("http", "rpc", "serf"), LOCAL),
             "disable_update_check": True,
         }
-        (FOLDER / f"{name}.json").write_text(json.dumps(config | role))
+        self._host.write(f"{name}.json", json.dumps(config | role))
         words = ("nomad", "agent", f"-config={name}.json", "-config=nomad-consul.hcl")
-        return self.site.start(name, *words, port=4646, token="nomad.token")
+        self._host.start(name, *words, token="nomad.token")
 
     def start(self) -> None:
         """Vault with its data in the cluster and as the CA, and Nomad."""
-        site = self.site
-        self.quiet("the agents have started without a warning", but=NO_LEADER)
-        self._vault.run_next()
-        vault = site.start("vault", "vault", "server", "-config=vault.hcl", port=8200, token="vault.token")
-        self._nomad.run_next()
-        nomad = self._start_nomad("nomad", {"server": {"enabled": True, "bootstrap_expect": 1}})
-        soon(lambda: vault.call("GET", "/v1/sys/seal-status").status == 200, "Vault listens")
-        self._vault.run_next()
-        soon(lambda: nomad.call("GET", "/.well-known/jwks.json").json()["keys"], "Nomad has its keys")
-        self._start_nomad("nomad-client", _nomad_client(self._prefix))  # any earlier, it would wait 15 s for them
-        soon(lambda: site.api("GET /v1/health/service/vault?passing&tag=active"), "Vault is active")
-        self._vault.run_next()
-        assert "Vault" in self._root()["Name"], ("Vault keeps its data here and is the CA", self._root()["Name"])
-        soon(lambda: [each["Status"] for each in nomad.call("GET", "/v1/nodes").json()] == ["ready"], "Nomad is ready")
-        self._nomad.run_next()
+        server, host, vault, nomad = self._server, self._host, self._vault, self._nomad
+        self.quiet("the agents have started without a warning")
+        nomad.write("nomad-policy.hcl", server)
+        nomad.run("> nomad.token", server)
+        nomad.write("nomad-consul.hcl", host)
+        role = {"server": {"enabled": True, "bootstrap_expect": 1}, "addresses": {"http": f"{LOCAL} {host.address}"}}
+        self._start_nomad("nomad", role)
+        vault.write("vault-policy.hcl", server)
+        vault.run("> vault.token", server)
+        vault.write("vault.hcl", host)
+        host.start("vault", "vault", "server", "-config=vault.hcl", token="vault.token")
+        soon(lambda: host.run(f"curl -fsS http://{host.address}:8200/v1/sys/seal-status"), "Vault listens")
+        vault.run("operator init", host)
+        soon(lambda: self._ask_nomad("/.well-known/jwks.json")["keys"], "Nomad has its keys")
+        self._start_nomad("nomad-client", _nomad_client(self._plugins))  # any earlier, it would wait 15 s for them
+        soon(lambda: self._api("GET /v1/health/service/vault?passing&tag=active"), "Vault is active")
+        vault.write("connect-policy.hcl", host)
+        vault.run("enable approle", host)
+        vault.run("-config-file ca.json", server)
+        soon(lambda: "Vault" in self._root()["Name"], "Vault keeps its data here and is the CA")
+        soon(lambda: [each["Status"] for each in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
+        nomad.run("nomad setup", server)
 
     def job(self) -> None:
         """Two sidecars and two gateways."""
-        site = self.site
-        shutil.copy(ROOT / "examples" / "nomad" / "shop.nomad.hcl", site.folder)
-        self._nomad.run_next()
-        soon(lambda: ask() == ANSWER, "traffic through the job")
-        assert self._nomad.run_next() == ANSWER, "a request passes both gateways and both sidecars"
-        rows = site.processes["nomad"].call("GET", "/v1/allocations").json()
+        shutil.copy(ROOT / "examples" / "nomad" / "shop.nomad.hcl", self._cluster.lan.folder)
+        self._nomad.run("intention create", self._server)
+        self._nomad.run("job run", self._host)
+        soon(lambda: self._ask() == ANSWER, "traffic through the job")
+        assert self._nomad.run("curl", self._host) == ANSWER, "a request passes both gateways and both sidecars"
+        rows = self._ask_nomad("/v1/allocations")
         self._allocations = {each["TaskGroup"]: each["ID"] for each in rows if each["ClientStatus"] == "running"}
         for name in ("api", "billing"):
-            intention = f"PUT /v1/connect/intentions/exact?source=web&destination={name}"
-            site.api(intention, {"Action": "deny"})
-            wait_for(lambda: ask() == "503", f"an intention stops traffic to {name}")
-            site.api(intention, {"Action": "allow"})
-            wait_for(lambda: ask() == ANSWER, "and another lets it pass again")
+            self._follows_intention("web", name, refusal="503")
+
+    def _follows_intention(self, source: str, destination: str, *, refusal: str) -> None:
+        intention = f"PUT /v1/connect/intentions/exact?source={source}&destination={destination}"
+        self._api(intention, {"Action": "deny"})
+        wait_for(lambda: self._ask() == refusal, f"an intention stops traffic to {destination}")
+        self._api(intention, {"Action": "allow"})
+        wait_for(lambda: self._ask() == ANSWER, "and another lets it pass again")
+
+    def _leaves(self, proxy: str) -> set[str]:
+        return set(LEAF.findall(self._admin(proxy, "/config_dump")))
 
     def rotation(self, *, short: bool) -> None:
-        """Agents spread renewals over 30 s; `short` waits only for the new root."""
-        before = {name: set(LEAF.findall(self._admin(name, "/config_dump"))) for name in PROXIES}
+        """Of Connect's CA. Agents spread renewals over 30 s; `short` waits only for the new root."""
+        before = {name: self._leaves(name) for name in PROXIES}
         old = self._root()
-        with traffic() as answers:
-            self._vault.run_next()
-            line = soon(lambda: self._root()["ID"] != old["ID"] and self._root(), "a new root")["RootCert"].split("\n")[
-                3
-            ]
+        with traffic(self._host) as answers:
+            self._vault.run("ca-2.json", self._server)
+            new = soon(lambda: self._root()["ID"] != old["ID"] and self._root(), "a new root")
+            line = new["RootCert"].split("\n")[3]
             for name in PROXIES:
                 soon(lambda name=name: line in self._admin(name, "/config_dump"), f"the new root at {name}")
                 if not short:
-                    soon(
-                        lambda name=name: set(LEAF.findall(self._admin(name, "/config_dump"))) - before[name], "a leaf"
-                    )
+                    soon(lambda name=name: self._leaves(name) - before[name], "a leaf")
         assert set(answers) == {ANSWER}, ("a rotation of Vault's CA fails no request", answers)
+
+    def agents_rotation(self) -> None:
+        """Neither Nomad nor Envoy has a file of the agents' CA, so they need nothing when it is replaced."""
+        with traffic(self._host) as answers:
+            self._server.run("pyconsul cluster rotate ca")
+        assert set(answers) == {ANSWER}, ("a rotation of the agents' CA fails no request", answers)
+        self._follows_intention("web", "api", refusal="503")
 
     def failover(self) -> None:
         """The leader is killed, and comes back."""
-        site = self.site
-        address = soon(lambda: site.api("GET /v1/status/leader"), "a leader")
-        leader = next(each for each in site.servers if address.startswith(f"{each.address}:"))
-        with traffic() as answers:
-            leader.kill()
-            soon(lambda: site.api("GET /v1/status/leader") not in ("", address), "another leader")
-            soon(lambda: site.api("PUT /v1/kv/after", "yes"), "a write")
+        cluster = self._cluster
+        cluster.until_well()
+        leader = cluster.leader()
+        with traffic(self._host) as answers:
+            leader.run("systemctl kill -s KILL pyconsul")
+            soon(lambda: self._api("GET /v1/status/leader") not in ("", f"{leader.address}:8300"), "another leader")
+            soon(lambda: self._api("PUT /v1/kv/after", "yes"), "a write")
         assert set(answers) == {ANSWER}, ("a kill of the leader fails no request", answers)
-        intention = "PUT /v1/connect/intentions/exact?source=edge&destination=web"
-        site.api(intention, {"Action": "deny"})
-        wait_for(lambda: ask() == "403", "and Envoy follows the next change")
-        site.api(intention, {"Action": "allow"})
-        soon(lambda: ask() == ANSWER, "traffic")
-        leader.start()
-        soon(lambda: site.api("GET /v1/kv/after?stale", at=leader), "the old leader has caught up")
-        soon(lambda: all(each["Status"] == 1 for each in site.api("GET /v1/agent/members")), "all are alive")
+        self._follows_intention("edge", "web", refusal="403")
+        leader.run("systemctl start pyconsul")
+        soon(lambda: cluster.api("GET /v1/kv/after?stale", at=leader), "the old leader has caught up")
+        soon(lambda: all(each["Status"] == 1 for each in self._api("GET /v1/agent/members")), "all are alive")
         self._loud()
 
     def sealed(self) -> None:
         """Without Vault nothing new is signed, and all else goes on."""
-        site, keys = self.site, (self.site.folder / "vault.keys").read_text()
+        host, keys = self._host, self._host.path("vault.keys").read_text()
         (key,), (token,) = (re.findall(rf"{name}: (\S+)", keys) for name in ("Unseal Key 1", "Initial Root Token"))
-        with traffic() as answers:
-            site.run("vault", "operator", "seal", environ={"VAULT_TOKEN": token})
-            refused = site.client.call(
-                "GET", f"/v1/agent/connect/ca/leaf/new?token={site.environ['CONSUL_HTTP_TOKEN']}"
-            )
-            site.run("vault", "operator", "unseal", key)
-            soon(lambda: site.api("GET /v1/agent/connect/ca/leaf/newer"), "a leaf after Vault is unsealed")
+        operator = f"VAULT_ADDR=http://{host.address}:8200 VAULT_TOKEN={token} vault operator"
+        with traffic(host) as answers:
+            host.run(f"{operator} seal")
+            refused = host.call("GET /v1/agent/connect/ca/leaf/new", token=self._cluster.admin)
+            host.run(f"{operator} unseal {key}")
+            soon(lambda: self._api("GET /v1/agent/connect/ca/leaf/newer"), "a leaf after Vault is unsealed")
         assert b"sealed" in refused.body, ("a sealed Vault is named as the reason", refused.body)
         assert set(answers) == {ANSWER}, ("and fails no request", answers)
         self._loud()
 
-    def others(self) -> None:
-        """Traefik and consul-template."""
-        recipe = self.site.recipe("traefik")
-        recipe.run_next()
-        self.site.start("traefik", "traefik", "--configfile=traefik.yml", token="traefik.token")
-        recipe.run_next()
-        assert soon(recipe.run_next, "Traefik's route") == "billing", "Traefik routes by a tag"
-        rendered = self.site.recipe("consul-template").run_next()
-        assert f"# Shop\nserver {HOST}:9000;" in rendered, ("consul-template renders", rendered)
-
-    def stop(self) -> None:
-        """The job ends, and then the client agent."""
-        site = self.site
+    def stop_job(self) -> None:
+        """It leaves no service and no token."""
         rejected = {name: self._admin(name, "/stats?usedonly&filter=update_rejected|deprecated_f") for name in PROXIES}
         assert not any(rejected.values()), ("Envoy has rejected nothing and calls nothing deprecated", rejected)
-        site.run("nomad", "job", "stop", "-detach", "shop")
-        soon(lambda: not set(PROXIES) & set(site.api("GET /v1/catalog/services")), "the services are gone")
-        soon(lambda: not site.api("GET /v1/acl/tokens?authmethod=nomad-workloads"), "the tokens are gone")
-        assert self._vault.scripts + self._nomad.scripts == [], "every command of the recipes has run"
-        for name in ("traefik", "vault", "nomad-client", "nomad", "client"):
-            if name in site.processes:
-                site.processes[name].stop()
+        self._host.run("nomad job stop -detach shop")
+        soon(lambda: not set(PROXIES) & set(self._api("GET /v1/catalog/services")), "the services are gone")
+        soon(lambda: not self._api("GET /v1/acl/tokens?authmethod=nomad-workloads"), "the tokens are gone")
+        assert self._vault.left + self._nomad.left == [], "every command of the recipes has run"
+
+    def traefik(self) -> None:
+        """What answers on port 9000 is registered as `web` for it."""
+        host = self._host
+        self._cluster.application_token()
+        with whole("traefik") as page:
+            page.run("> traefik.token", self._server)
+            page.write("traefik.yml", host)
+            host.start("traefik", "traefik", "--configfile=traefik.yml", token="traefik.token")
+            page.run("services register", host)
+            assert soon(lambda: page.run("curl", host), "Traefik's route") == "billing", "Traefik routes by a tag"
+            host.run("systemctl stop traefik")
+
+    def stop(self) -> None:
+        """The programs end, and then the client agent."""
+        self._host.run("for unit in vault nomad-client nomad pyconsul; do systemctl stop $unit; done")
         self.quiet("the end of the job and of the client agent leave no warning", but=RETURN)
 
 
-def _nomad_client(prefix: Path) -> dict[str, Any]:
+def _nomad_client(plugins: Path) -> dict[str, Any]:
     options = {"fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean", "driver.allowlist": "raw_exec"}
     client = {
-        "enabled": True, "network_interface": "lan", "cpu_total_compute": 4000, "memory_total_mb": 4000,
-        "cni_path": str(prefix / "lib" / "cni"), "options": options, "servers": [f"{LOCAL}:4647"],
+        "enabled": True, "network_interface": "eth0", "cpu_total_compute": 4000, "memory_total_mb": 4000,
+        "cni_path": str(plugins), "options": options, "servers": [f"{LOCAL}:4647"],
     }  # fmt: skip
     return {
         "ports": {"http": 4656},
@@ -206,35 +224,11 @@ def _nomad_client(prefix: Path) -> dict[str, Any]:
     }
 
 
-def programs(*, short: bool) -> tuple[Path, dict[str, Path]]:
-    """The prefix of those from conda-forge, and the others by name. Raises Missing."""
+def provide_programs(lan: Lan) -> Path:
+    """Put them into the machines' PATH; the folder of the CNI plugins. Raises Missing."""
+    prefix = conda_programs("stack")
     (envoy,) = Path(python_client("envoy")).parents[1].glob("lib/*/site-packages/envoy/_bin/envoy")
-    others = {} if short else {"consul-template": Path(go_program("template", "github.com/hashicorp/consul-template"))}
-    return conda_programs("stack"), {"envoy": envoy, **others}
-
-
-def follow(version: str, *, short: bool) -> None:
-    """All steps. `short` leaves out Traefik, consul-template, a sealed Vault, and waiting for every new leaf."""
-    prefix, others = programs(short=short)
-    FOLDER.mkdir()
-    with billing(), ExitStack() as stack:
-        stack.callback(_show_logs)
-        site = Site(OURS, version, [str(prefix / "bin")], FOLDER, stack)
-        for name, path in others.items():
-            (FOLDER / "bin" / name).symlink_to(path)
-        walk = Walk(site, prefix)
-        walk.start()
-        walk.job()
-        walk.rotation(short=short)
-        if not short:
-            walk.others()
-        walk.quiet("no agent has logged a warning or an error so far")
-        walk.failover()
-        if not short:
-            walk.sealed()
-        walk.stop()
-
-
-def _show_logs() -> None:
-    for log in (*FOLDER.glob("*.log"), *FOLDER.glob("nomad-client/alloc/*/alloc/logs/*.stderr.0")):
-        print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-15:], sep="\n")
+    for path in (envoy, *(prefix / "bin" / name for name in ("nomad", "vault", "traefik"))):
+        lan.provide(path.name, path)
+    lan.provide("consul", COMMANDS / "pyconsul")
+    return prefix / "lib" / "cni"

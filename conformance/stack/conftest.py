@@ -1,0 +1,24 @@
+"""Fixtures for the tests of the manual's recipes."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from conformance.stack.enrolled import EnrolledCluster
+from conformance.stack.machines import Lan, lan_in
+
+
+@pytest.fixture
+def lan(tmp_path: Path) -> Iterator[Lan]:
+    """A network without machines."""
+    with lan_in(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+def enrolled(lan: Lan) -> EnrolledCluster:
+    """The cluster of the production page, with three voters and no finding."""
+    cluster = EnrolledCluster(lan)
+    cluster.until_well()
+    return cluster

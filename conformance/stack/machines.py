@@ -1,0 +1,176 @@
+"""Machines on a network without a way out, each made of Linux namespaces.
+
+A machine has its own address, loopback, host name, processes, /etc, /run and /var/lib, so the manual's commands run on
+it unchanged. The folder `commands` stands in for sudo, systemctl and `pyconsul install`. All machines work in one
+folder, which stands in for copying a file from one to another.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+
+from tests.support import network
+from tests.support.processes import HTTP_PORT, OURS, ROOT, Reply, call
+from tests.support.programs import Missing, program
+
+COMMANDS = Path(__file__).with_name("commands")
+COMMANDS_TIMEOUT_S = 180
+LOG_LINES_SHOWN = 15
+UNSHARE = ("unshare", "--net", "--uts", "--pid", "--mount-proc", "--fork", "--kill-child")
+BOOT = """
+mount -t tmpfs none /run
+mount -t tmpfs none /var/lib
+mkdir /run/units /run/etc /run/etc.work
+mount -t overlay none -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/etc.work /etc
+! mountpoint -q /sys/fs/cgroup || umount --lazy /sys/fs/cgroup  # Nomad then leaves cgroups alone
+hostname "$0"
+rm -f /etc/hosts /etc/resolv.conf
+echo "127.0.0.1 localhost $0" > /etc/hosts
+echo "nameserver 127.0.0.1" > /etc/resolv.conf
+ip link set lo up
+export -p > /run/environment
+echo up
+read -r  # until the test closes the pipe or ends; all processes of the machine end with this one
+"""
+
+
+class Machine:
+    """It runs from its creation. Raises Missing."""
+
+    def __init__(self, name: str, address: str, folder: Path, environ: Mapping[str, str]) -> None:
+        self.name, self.address, self._folder, self._environ = name, address, folder, environ
+        self._init = subprocess.Popen(
+            [*UNSHARE, "bash", "-ec", BOOT, name],
+            env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        )  # fmt: skip
+        self.pid = self._init.pid
+        assert self._init.stdout
+        if (said := self._init.stdout.readline()) != "up\n":
+            self.power_off()
+            raise Missing(f"a machine needs root, namespaces and overlayfs: {said.strip()}")
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def is_on(self) -> bool:
+        """Until `power_off`."""
+        return self._init.returncode is None
+
+    def power_off(self) -> None:
+        """End its processes at once; its address and files go with them. Idempotent."""
+        if self.is_on:
+            self._init.communicate()
+
+    def run(self, script: str) -> str:
+        """What commands of a root shell print. Raises ValueError at the first that fails."""
+        spaces = {"net": "net", "mount": "mnt", "uts": "uts", "pid": "pid_for_children"}
+        enter = ["nsenter", *(f"--{flag}=/proc/{self.pid}/ns/{name}" for flag, name in spaces.items())]
+        done = subprocess.run(
+            [*enter, "env", "-C", self._folder, "bash", "-euo", "pipefail", "-c", script],
+            env=self._environ, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMANDS_TIMEOUT_S,
+        )  # fmt: skip
+        if done.returncode:
+            raise ValueError(f"{self.name}$ {script}\n{(done.stdout + done.stderr)[-1500:]}")
+        return done.stdout
+
+    def path(self, name: str) -> Path:
+        """One of its files, as the test reaches it. A relative name is in the folder that all machines share."""
+        return Path(f"/proc/{self.pid}/root{name}") if name.startswith("/") else self._folder / name
+
+    def write(self, name: str, text: str) -> None:
+        """Make a file, and its folder."""
+        self.path(name).parent.mkdir(parents=True, exist_ok=True)
+        self.path(name).write_text(text)
+
+    def add_unit(self, unit: str, *words: str, token: str = "") -> None:
+        """Let `systemctl` know a program. The secret in the file `token` is its CONSUL_HTTP_TOKEN."""
+        variable = f'export CONSUL_HTTP_TOKEN="$(cat {token})"\n' if token else ""
+        self.write(f"/run/units/{unit}", f"{variable}exec {shlex.join(words)}\n")
+
+    def start(self, unit: str, *words: str, token: str = "") -> None:
+        """Add a unit and start it."""
+        self.add_unit(unit, *words, token=token)
+        self.run(f"systemctl start {unit}")
+
+    def log(self, unit: str = "pyconsul") -> str:
+        """What a unit has printed in all its lives."""
+        return (self._folder / f"{self.name}-{unit}.log").read_text(errors="replace")
+
+    def inside(self) -> AbstractContextManager[None]:
+        """Sockets that this thread opens meanwhile are the machine's."""
+        return network.inside(f"/proc/{self.pid}/ns/net")
+
+    def call(self, line: str, body: bytes | None = None, *, token: str = "", port: int = HTTP_PORT) -> Reply:
+        """The answer to `METHOD path` on its loopback. Raises OSError."""
+        method, path = line.split()
+        with self.inside():
+            return call("127.0.0.1", port, method, path, body, {"X-Consul-Token": token} if token else {})
+
+
+class Lan:
+    """A switch and the machines at it, in 10.0.0.0/24. Raises Missing."""
+
+    def __init__(self, folder: Path) -> None:
+        for name in ("unshare", "nsenter", "ip", "iptables", "curl"):
+            program(name)
+        self.folder = folder
+        self.machines: list[Machine] = []
+        (folder / "bin").mkdir()
+        paths = (COMMANDS, folder / "bin", Path(sys.executable).parent, os.environ["PATH"])
+        self._environ = {
+            **{name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")},
+            "PATH": os.pathsep.join(map(str, paths)),
+            "HOME": str(folder),
+            "CHECKPOINT_DISABLE": "1",
+            "MACHINE_FOLDER": str(folder),
+        }
+        self._switch = Machine("switch", "", folder, self._environ)
+        self._switch.run("ip link add name lan up type bridge")
+
+    def provide(self, name: str, path: Path | str) -> None:
+        """Put a program into the PATH of all machines."""
+        (self.folder / "bin" / name).symlink_to(path)
+
+    def add(self, name: str, address: str) -> Machine:
+        """A bare machine."""
+        machine = Machine(name, address, self.folder, self._environ)
+        self.machines.append(machine)
+        # Nomad runs it with none of our variables.
+        machine.write("/run/pyconsul", f'PYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join(OURS)} "$@"\n')
+        cable = f"ip link add name port{len(self.machines)} up master lan type veth peer name eth0 netns {machine.pid}"
+        with self._switch.inside():
+            subprocess.run(cable.split(), check=True)
+        machine.run(f"ip address add {address}/24 dev eth0; ip link set eth0 up; ip route add default dev eth0")
+        return machine
+
+    def print_logs(self) -> None:
+        """The last lines of each unit, and of what Nomad runs."""
+        tasks = [each.path("/run").glob("nomad*/alloc/*/alloc/logs/*.stderr.0") for each in self.machines if each.is_on]
+        for log in itertools.chain(sorted(self.folder.glob("*.log")), *tasks):
+            print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:], sep="\n")
+
+    def power_off(self) -> None:
+        """All machines and the switch."""
+        for machine in (*self.machines, self._switch):
+            machine.power_off()
+
+
+@contextmanager
+def lan_in(folder: Path) -> Iterator[Lan]:
+    """A network whose machines end with the block. Their logs are printed, which pytest shows after a failure."""
+    lan = Lan(folder)
+    try:
+        yield lan
+    finally:
+        try:
+            lan.print_logs()
+        finally:
+            lan.power_off()

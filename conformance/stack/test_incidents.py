@@ -1,0 +1,84 @@
+"""The pages on a leaked token and a stolen machine work as they are printed."""
+
+import re
+
+import pytest
+
+from conformance.stack.recipes import Recipe, whole
+from tests.support.programs import program
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+UUID = r"[0-9a-f-]{36}"
+
+
+def enrolled_names(printed):
+    return sorted(re.findall(r"^Enrollment: agent of (\S+)$", printed, re.MULTILINE))
+
+
+def until_stopped_as_removed(machine):
+    wait_for(lambda: "this machine was removed" in machine.log(), f"{machine} is told")
+    wait_for(lambda: machine.run("systemctl is-active pyconsul || echo stopped"), f"{machine} stops")
+
+
+def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobody_more(enrolled):
+    server, client, token = enrolled.servers[0], enrolled.client, enrolled.application_token()
+    with whole("leaked-token") as page:
+        page.write("/etc/pyconsul.d/history.hcl", *enrolled.servers)
+        enrolled.restart_servers(Recipe("rolling-restart"))
+        enrolled.production.run("services register", client)
+        for key in ("web/color", "web/planted"):
+            assert client.call(f"PUT /v1/kv/{key}", b"wrong", token=token).status == 200
+        server.write("leaked.token", token)
+
+        page.run("export", server)
+        accessor = {"ACCESSOR_ID": re.search(rf"AccessorID: +({UUID})", page.run("-self", server))[1]}
+        page.run("token delete", server, accessor)
+        assert client.call("PUT /v1/kv/web/color", b"again", token=token).status == 403
+        rows = [line for line in page.run("history -actor", server, accessor).splitlines() if "web/" in line]
+        assert [re.search(r"web/\w+", row)[0] for row in rows] == ["web/color", "web/color", "web/planted"]
+        index = {"INDEX": str(int(re.search(r"(?:^| )(\d+) ", rows[1])[1]) - 1)}
+        assert "web/planted" in page.run("-dry-run", server, index)
+        page.run("-recurse web/", server, index)
+        assert [(each["Key"], each["Value"]) for each in enrolled.api("GET /v1/kv/web/?recurse")] == [
+            ("web/color", "Ymx1ZQ==")
+        ]
+
+        leaked = enrolled.join_token("client")
+        enrolled.join(early := enrolled.lan.add("early", "10.0.0.12"), leaked)
+        early.power_off()
+        assert "stay members: 1" in page.run("-revoke", server, {"PYC1-...": leaked})
+        with pytest.raises(ValueError, match="was revoked"):
+            enrolled.join(enrolled.lan.add("late", "10.0.0.13"), leaked)
+        assert enrolled_names(page.run("token list", server)) == ["c1", "early", "s1", "s2", "s3"]
+
+
+def test_a_stolen_client_and_a_stolen_server_are_shut_out_and_their_secrets_are_void(enrolled):
+    program("openssl")
+    (trusted, other, stolen), client = enrolled.servers, enrolled.client
+    token, admin = enrolled.application_token(), enrolled.admin
+    old_root = enrolled.api("GET /v1/connect/ca/roots")["ActiveRootID"]
+    with whole("stolen-machine") as page:
+        page.run("export", trusted)
+        page.run("remove c1", trusted)
+        until_stopped_as_removed(client)
+        client.power_off()
+        assert trusted.call("GET /v1/acl/token/self", token=token).status == 200, "as the page warns"
+
+        (accessor,) = re.findall(rf"^  ({UUID})  web$", page.run("remove s3", trusted), re.MULTILINE)
+        until_stopped_as_removed(stolen)
+        page.run("token delete", trusted, {"ACCESSOR_ID": accessor})
+        printed = page.run("history", trusted)
+        assert "web-keys" in printed
+        assert enrolled_names(printed) == ["s1", "s2"]
+        page.run("set-config", trusted)
+        page.run("rotate", trusted)
+    for secret in (token, admin):
+        assert trusted.call("GET /v1/acl/token/self", token=secret).status == 403
+    (root,) = [each for each in enrolled.api("GET /v1/connect/ca/roots")["Roots"] if each["Active"]]
+    assert root["ID"] != old_root
+    assert not root["IntermediateCerts"], "the old root has not signed it"
+    enrolled.join(new := enrolled.lan.add("s4", "10.0.0.4"), enrolled.join_token("server"))
+    enrolled.servers = [trusted, other, new]
+    enrolled.until_well()

@@ -1,0 +1,105 @@
+"""The pages on setting up and operating a cluster work as they are printed."""
+
+import re
+
+import pytest
+
+from conformance.stack.recipes import Recipe, whole
+from tests.support.programs import program
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+
+def members(cluster):
+    return {each["Name"] for each in cluster.api("GET /v1/agent/members") if each["Status"] == 1}
+
+
+def test_the_production_page_ends_with_an_application_that_alone_may_write_its_keys(enrolled):
+    program("dig")
+    page, client = enrolled.production, enrolled.client
+    assert "all is well" in page.run("troubleshoot", client)
+    token = enrolled.application_token()
+    page.run("services register", client)
+    assert page.left == []
+    wait_for(lambda: client.run("dig +short @127.0.0.1 -p 8600 web.service.consul") == "10.0.0.11\n", "web in DNS")
+    assert client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue"
+    assert client.call("PUT /v1/kv/web/color", b"red").status == 403
+    assert client.call("PUT /v1/kv/bank/color", b"red", token=token).status == 403
+    assert not client.path("/var/lib/pyconsul/admin.token").exists()
+    with pytest.raises(ValueError, match=r"Failed to connect"):
+        client.run("curl -sS http://10.0.0.1:8500/v1/status/leader")
+
+
+def test_dnsmasq_gives_ordinary_programs_the_addresses_of_the_servers(enrolled):
+    program("dig")
+    client = enrolled.client
+    flags = ("--keep-in-foreground", "--conf-file=/dev/null", "--conf-dir=/etc/dnsmasq.d", "--no-resolv", "--user=root")
+    client.add_unit("dnsmasq", program("dnsmasq"), *flags)
+    with whole("dns-forwarding") as page:
+        page.write("/etc/dnsmasq.d/consul.conf", client)
+        page.run("restart dnsmasq", client)
+        printed = wait_for(lambda: page.run("getent", client), "dnsmasq answers")
+    for server in enrolled.servers:
+        assert len(re.findall(rf"^{server.address}\b", printed, re.MULTILINE)) == 2, printed
+
+
+def test_a_rolling_restart_fails_no_write(enrolled):
+    with whole("rolling-restart") as page, enrolled.writes(enrolled.application_token()) as answers:
+        enrolled.restart_servers(page)
+    assert set(answers) == {"true"}, answers
+    assert [server.log().count("Consul agent running") for server in enrolled.servers] == [2, 2, 2]
+
+
+def test_an_upgrade_judges_the_configuration_as_that_of_an_enrolled_agent(enrolled):
+    """The new program is the old one. conformance/released has the data directories of earlier releases."""
+    first, client = enrolled.servers[0], enrolled.client
+    with whole("upgrade") as page:
+        page.run("snapshot save", first)
+        assert "Index" in first.run("pyconsul snapshot inspect before-upgrade.snap")
+        for machine in (*enrolled.servers, client):
+            assert "Configuration is valid!" in page.run("validate", machine)
+        enrolled.restart_servers(Recipe("rolling-restart"))
+        client.run("systemctl restart pyconsul")
+        assert re.search(r"^pyconsul \S+: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
+        first.write("/etc/pyconsul.d/old.hcl", "bootstrap_expect = 3")
+        with pytest.raises(ValueError, match="bootstrap_expect cannot be combined with enrollment"):
+            page.run("validate", first)
+
+
+def test_the_leader_is_replaced_while_writes_go_on_and_a_client_that_names_only_it_can_restart(enrolled):
+    old, staying, _ = enrolled.servers
+    assert enrolled.leader() is old
+    new, token, admin = enrolled.lan.add("s4", "10.0.0.4"), enrolled.application_token(), enrolled.admin
+    with whole("replace-a-server") as page, enrolled.writes(token) as answers:
+        page.run("install -retry-join", new, {"PYC1-server-...": page.run("cluster token", staying).strip()})
+        page.run("list-peers", staying)
+        page.run("transfer-leader", staying)
+        assert "  web\n" in page.run("cluster remove", staying), "it lists the operator's token"
+        page.run("install -remove", old)
+    enrolled.servers = [*enrolled.servers[1:], new]
+    enrolled.until_well()
+    assert set(answers) == {"true"}, answers
+    assert members(enrolled) == {"s2", "s3", "s4", "c1"}
+    assert enrolled.admin != admin
+    enrolled.client.run("systemctl restart pyconsul")
+    wait_for(lambda: enrolled.client.call("PUT /v1/kv/web/after", b"1", token=token).status == 200, "c1 is back")
+    enrolled.until_well()
+
+
+def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
+    (left, *lost), client, token = enrolled.servers, enrolled.client, enrolled.application_token()
+    assert enrolled.leader() is left, "so it has every write"
+    assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
+    for server in lost:
+        server.power_off()
+    wait_for(lambda: not enrolled.api("GET /v1/status/leader"), "the quorum is lost")
+    with whole("lost-quorum") as page:
+        page.run("operator recover", left)
+        page.run("cluster remove", left)
+    wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client reads again")
+    enrolled.servers = [left, *(enrolled.lan.add(server.name, server.address) for server in lost)]
+    for server in enrolled.servers[1:]:
+        enrolled.join(server, enrolled.join_token("server"))
+    enrolled.until_well()
+    assert client.call("PUT /v1/kv/web/color", b"green", token=token).status == 200
