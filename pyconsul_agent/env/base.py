@@ -402,6 +402,20 @@ def peer_of(connection: asyncio.BaseTransport | asyncio.StreamWriter) -> Address
     return as_ipv4(str(name[0])), int(name[1])
 
 
+class StreamProtocol(asyncio.StreamReaderProtocol):
+    """asyncio's, but a reset connection is never logged as an exception that nobody retrieved.
+
+    The base class retrieves it in its finalizer, which comes too late when the collector finalizes the future first.
+    """
+
+    _closed: asyncio.Future[None]
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if not self._closed.cancelled():
+            self._closed.exception()
+
+
 async def open_stream(
     net: Net,
     host: str,
@@ -418,7 +432,7 @@ async def open_stream(
     loop = asyncio.get_running_loop()
     reader = kind(limit=limit, loop=loop)
     transport, protocol = await net.connect(
-        lambda: asyncio.StreamReaderProtocol(reader, loop=loop),
+        lambda: StreamProtocol(reader, loop=loop),
         host,
         port,
         local_host=local_host,
@@ -432,7 +446,7 @@ async def open_stream(
 def stream_protocol(
     connected: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None] | None],
     reader: asyncio.StreamReader,
-    kind: type[asyncio.StreamReaderProtocol] = asyncio.StreamReaderProtocol,
+    kind: type[asyncio.StreamReaderProtocol] = StreamProtocol,
 ) -> asyncio.BaseProtocol:
     """For `Net.listen`: calls `connected` with `reader` and a `Writer`, in a task if it is a coroutine."""
     loop = asyncio.get_running_loop()

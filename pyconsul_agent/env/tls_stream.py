@@ -16,7 +16,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any, cast
 
-from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Writer
+from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, StreamProtocol, Writer
 from pyconsul_agent.env.failures import tls_reason
 
 READ_BYTES = 16 * 1024
@@ -304,7 +304,7 @@ async def secure(
     server_name: str | None = None,
     received: bytes = b"",
     reader: asyncio.StreamReader | None = None,
-    kind: type[asyncio.StreamReaderProtocol] = asyncio.StreamReaderProtocol,
+    kind: type[asyncio.StreamReaderProtocol] = StreamProtocol,
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Go on with TLS on a connection; `received` has been read of it already. The old streams are of no use any more.
 

@@ -16,7 +16,7 @@ from pyconsul_agent.agent.outgoing.answer import AnswerReader, Body, Head
 from pyconsul_agent.agent.outgoing.proxies import Proxies
 from pyconsul_agent.agent.outgoing.request import BadRequest, Request, message, redirected
 from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
-from pyconsul_agent.env.base import Blocking, Net, Resolver, Writer
+from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import open_by_name
 from pyconsul_agent.env.failures import reason, tls_reason
 from pyconsul_agent.env.timeouts import timeout_at
@@ -110,7 +110,7 @@ class Client:
         if request.unix_path:
             reader = asyncio.StreamReader(loop=loop)
             transport, protocol = await self._net.connect_unix(
-                lambda: asyncio.StreamReaderProtocol(reader, loop=loop), request.unix_path
+                lambda: StreamProtocol(reader, loop=loop), request.unix_path
             )
             return reader, Writer(transport, protocol, reader, loop)
         to = proxy or url

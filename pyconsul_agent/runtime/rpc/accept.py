@@ -10,7 +10,7 @@ import asyncio
 import ssl
 from collections.abc import Callable
 
-from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock
+from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, StreamProtocol
 from pyconsul_agent.env.failures import tls_reason
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
@@ -28,7 +28,7 @@ PLAIN_WINDOW_S = 3600.0
 PLAIN_HOSTS_MAX = 1000
 
 
-class PortProtocol(asyncio.StreamReaderProtocol):
+class PortProtocol(StreamProtocol):
     """Tells at once when the connection is lost, which a reader would learn only by reading."""
 
     on_lost: Callable[[], object] | None = None

@@ -1,0 +1,17 @@
+"""Streams of a connection that was reset."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.env.base import StreamProtocol
+
+
+@pytest.mark.parametrize(("kind", "reports"), [(asyncio.StreamReaderProtocol, 1), (StreamProtocol, 0)])
+async def test_a_reset_is_not_reported_when_the_future_is_finalized_before_its_protocol(kind, reports):
+    reported = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    protocol = kind(asyncio.StreamReader())
+    protocol.connection_lost(ConnectionResetError())
+    protocol._closed.__del__()
+    assert len(reported) == reports
