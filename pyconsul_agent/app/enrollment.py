@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.app.first_start import exchange_of
+from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
+from pyconsul_agent.app.rivals import give_way
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -18,7 +19,7 @@ from pyconsul_agent.env.tls import AgentTLS, Issued
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.runtime.enrollment.holdings import Holdings, own_key
 from pyconsul_agent.runtime.enrollment.peers import Peers
-from pyconsul_agent.runtime.enrollment.renewal import Renewal, Seeds
+from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.service import EnrollmentService
@@ -73,14 +74,15 @@ class Enrollment:
         """Once the pool runs."""
         options, env, holdings = self._options, self._env, self._holdings
         self._lan = lan
-        seeds = Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
-        renewal = Renewal(holdings, exchange_of(options, env, holdings.key), seeds, lan, env, self._log, fatal)
+        seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, holdings.key)
+        renewal = Renewal(holdings, exchange, seeds, lan, env, self._log, fatal)
         tasks.start(renewal.keep(), "enrollment's file")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
         else:
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask), "enrollment without a leader")
+            tasks.start(give_way(holdings, exchange, seeds, fatal), "search for an earlier cluster")
 
     def _use(self, grant: Grant) -> None:
         authorities = certificates("".join(each.certificate for each in grant.trust.authorities))

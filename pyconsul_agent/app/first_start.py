@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import itertools
 from contextlib import aclosing
+from dataclasses import replace
 
 from pyconsul_agent.agent.persist import lock_data_dir
-from pyconsul_agent.app.joins import finder
+from pyconsul_agent.app.joins import Find, finder
+from pyconsul_agent.app.rivals import founded_already, greetings
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConfigError, ConsulError, reason_of
+from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.holdings import own_key, write_identity
+from pyconsul_agent.runtime.enrollment.prepared import FILE_BYTES_MAX, read_prepared, token_rows, vouched
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
@@ -35,7 +38,12 @@ async def enroll(options: Options, env: Env, log: Log) -> None:
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
         key = own_key(env.files, options.data_dir, make=True)
-        identity = _founded(options, env, key) if token is None else await _joined(options, env, log, key, token)
+        if token is not None:
+            identity = await _joined(options, env, log, key, token)
+        elif options.enrolled.init_file:
+            identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file)
+        else:
+            identity = _founded(options, env, key)
         try:
             write_identity(env.files, path, identity)
         except OSError as error:
@@ -53,6 +61,11 @@ def exchange_of(options: Options, env: Env, key: issuing.Key) -> Exchange:
     return Exchange(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
 
 
+def seeds_of(options: Options, env: Env, find: Find) -> Seeds:
+    """The servers that the configuration names."""
+    return Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
+
+
 def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
     trust = grants.first_trust(
@@ -62,11 +75,33 @@ def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
     return Identity(name=options.node_name, grant=grant, founding=True)
 
 
+async def _founded_as_prepared(options: Options, env: Env, log: Log, key: issuing.Key, path: str) -> Identity:
+    try:
+        prepared = read_prepared(env.files.read(path, bytes_max=FILE_BYTES_MAX))
+    except OSError as error:
+        raise ConfigError(f"-init-file: open {reason_of(error)}; `cluster prepare` makes the file") from None
+    except DecodeError as error:
+        raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
+    if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
+        raise ConfigError(f"{path} is prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
+    seeds, voucher = seeds_of(options, env, finder(options, env, log)), certificates.fingerprint_of(prepared.authority)
+    for server in await greetings(exchange_of(options, env, key), seeds, [voucher]):
+        raise ConfigError(founded_already(server, options.node_name))
+    if prepared.ends <= env.clock.wall_ns() // 10**9:
+        raise ConfigError(
+            f"{path} has expired by this machine's clock: if its cluster exists, enroll with a new join token in "
+            "place of -init; for a new cluster run `cluster prepare` with another folder"
+        )
+    if not (options.retry_join or options.start_join):
+        log.warn("Without -retry-join, this server cannot tell whether the cluster of -init-file exists already")
+    plain = _founded(options, env, key)
+    grant = replace(plain.grant, trust=vouched(plain.grant.trust, prepared))
+    return replace(plain, grant=grant, join_tokens=token_rows(prepared))
+
+
 async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
     """Ask as `retry_join` says, until a server answers, or all that are named are unfit."""
-    joins = (*options.retry_join, *options.start_join)
-    seeds = Seeds(joins, options.ports.server, env.resolver, finder(options, env, log))
-    exchange = exchange_of(options, env, key)
+    seeds, exchange = seeds_of(options, env, finder(options, env, log)), exchange_of(options, env, key)
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
         if (identity := await _attempt(options.node_name, token, exchange, seeds, failures)) is not None:

@@ -89,6 +89,7 @@ COMMANDS: dict[str, Entry] = {
     "catalog nodes": Entry("Lists all nodes in the given datacenter", "catalog:NODES"),
     "catalog services": Entry("Lists all registered services in a datacenter", "catalog:SERVICES"),
     "cluster": Entry("Manages an enrolled cluster", group_usage=_SUB, help="For a cluster founded with `agent -init`."),
+    "cluster prepare": Entry("Makes the files with which all machines start at once", "cluster_prepare:PREPARE"),
     "cluster remove": Entry("Removes a machine and replaces what it knew", "cluster:REMOVE"),
     "cluster rotate": Entry("Replaces a secret of the cluster", group_usage=_SUB, help="No request fails meanwhile."),
     "cluster rotate ca": Entry("Replaces the agents' certificate authority", "cluster:ROTATE_CA"),

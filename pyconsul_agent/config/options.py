@@ -458,6 +458,7 @@ class Enrolled:
 
     role: str
     join_token: str = field(default="", repr=False)
+    init_file: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

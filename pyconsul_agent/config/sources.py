@@ -80,6 +80,7 @@ class Sources:
     environ: Mapping[str, str] = field(default_factory=dict)
     warnings: Sequence[str] = ()
     init: bool = False
+    init_file: str | None = None
     join_token: str | None = field(default=None, repr=False)
     join_token_file: str | None = None
 
@@ -114,6 +115,8 @@ def load(sources: Sources, files: Files) -> Options:
 
 
 def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
+    if sources.init_file is not None and not (sources.init and sources.init_file):
+        raise ConfigError("-init-file needs -init, and the name of a file")
     if sources.init or sources.join_token is not None or sources.join_token_file is not None:
         return True
     if sources.environ.get(JOIN_TOKEN_VARIABLE) or sources.environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE"):
@@ -131,7 +134,7 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
     )  # fmt: skip
     options = build(merge([defaults(found.role), *parts]), warnings=plain.warnings, dev_mode=plain.dev_mode)
     refuse_conflicts(options, found.role)
-    return replace(options, enrolled=found)
+    return replace(options, enrolled=replace(found, init_file=sources.init_file or ""))
 
 
 def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:

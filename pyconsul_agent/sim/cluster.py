@@ -67,6 +67,8 @@ class Node:
         self.init = False
         self.join_token: str | None = None
         """`-init` and `-join-token`, from the next start on."""
+        self.init_flags: dict[str, Any] = {}
+        """The flags that go with `-init`, by their names in `Sources`."""
         self.left = False
         self.exit_codes: list[int] = []
         self.started = False
@@ -119,7 +121,7 @@ class Node:
             await env.blocking.close()
 
     def _sources(self) -> Sources:
-        return Sources(flags=self.flags, init=self.init, join_token=self.join_token)
+        return Sources(flags=self.flags, init=self.init, join_token=self.join_token, **self.init_flags)
 
     async def _leave_in_time(self, agent: Agent, stop: asyncio.Event) -> None:
         """As `app.process` does it: the time limit or another signal cuts the leave short, an error ends it."""

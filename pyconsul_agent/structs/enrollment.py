@@ -101,6 +101,8 @@ class Identity:
     servers: tuple[str, ...] = wire("Servers", default=())
     """`host:port` of their server ports."""
     founding: bool = wire("Founding", default=False)
+    join_tokens: tuple[StoredJoinToken, ...] = wire("JoinTokens", default=())
+    """Those of `cluster prepare`, which a founder writes to the state."""
 
 
 # --- calls without a certificate ------------------------------------------------------------------------------------
@@ -112,6 +114,8 @@ class Greeting:
 
     succession: tuple[str, ...] = wire("Succession", default=())
     now: int = wire("Now", default=0)
+    begins: int = wire("Begins", default=0)
+    """That of its trust, which tells two clusters of one `init.secret` apart."""
 
 
 @struct

@@ -104,6 +104,7 @@ FLAGS = (
     Flag("dev", "bool", "Run a server of its own in memory, for development."),
     Flag("hcl", "strings", "Fragment of configuration. May be given several times."),
     Flag("init", "bool", "At the first start, found a cluster with TLS, ACLs and gossip encryption."),
+    Flag("init-file", "string", "With -init: the init.secret of `cluster prepare`, whose join tokens then work."),
     Flag("join-token", "string", "At the first start, enroll with this token of `cluster token`, through -retry-join. "
          "Also from PYCONSUL_JOIN_TOKEN."),
     Flag("join-token-file", "string", "File that holds the join token. Also from PYCONSUL_JOIN_TOKEN_FILE."),
@@ -144,6 +145,7 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
         environ=environ,
         warnings=warnings,
         init=given.get("init") is True,
+        init_file=str(given["init-file"]) if "init-file" in given else None,
         join_token=str(given["join-token"]) if "join-token" in given else None,
         join_token_file=str(given["join-token-file"]) if "join-token-file" in given else None,
     )

@@ -15,7 +15,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, UnknownMethod
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantReply, GrantRequest
+from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantReply, GrantRequest, Greeting
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
@@ -85,6 +85,21 @@ class Exchange:
             raise NetError(tls_reason(error)) from None
         finally:
             writer.transport.abort()
+
+    async def greet(self, host: str, port: int, authorities: Collection[str]) -> Greeting:
+        """The greeting alone, of a server that one of these `authorities` vouches for. Raises as `ask`."""
+        reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
+        try:
+            async with timeout(GREETING_TIMEOUT_S):
+                writer.write(bytes([FirstByte.TLS_INSECURE]))
+                reader, writer = await secure((reader, writer), self._context, server_name=self._server_name)
+                greeting = await _call(reader, writer, GREET, Empty())
+            self._proven(writer, greeting.succession, authorities)
+        except OSError as error:
+            raise NetError(tls_reason(error)) from None
+        finally:
+            writer.transport.abort()
+        return greeting
 
     def _proven(self, writer: asyncio.StreamWriter, succession: tuple[str, ...], known: Collection[str]) -> str:
         """The fingerprint of the server's key. Raises Unfit."""

@@ -49,7 +49,8 @@ class Granting:
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Answer a call. Raises RPCError."""
         if method_name == GREET.name:
-            return msgpack.encode(Greeting(succession=self._holdings.trust.succession, now=self._holdings.now))
+            trust = self._holdings.trust
+            return msgpack.encode(Greeting(succession=trust.succession, now=self._holdings.now, begins=trust.begins))
         if method_name != GRANT.name:
             return await self._others.serve(method_name, body, peer)
         if len(body) > REQUEST_BYTES_MAX:

@@ -50,6 +50,8 @@ class Roll:
         rows, own = self._rows, self._holdings
         if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
+            for prepared in own.identity.join_tokens if own.identity.founding else ():
+                await rows.put(prepared)
         if rows.trust().generation < own.trust.generation:  # a new cluster, or a restored state
             await self.publish(own.trust)
         await self._delete(self._of_removed(rows.trust()))

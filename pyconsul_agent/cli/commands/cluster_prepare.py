@@ -1,0 +1,99 @@
+"""`cluster prepare`: the files with which all machines of a new cluster start at once. It needs no agent."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from pyconsul_agent import patterns
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, at_most, opening
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.env.durable import fsync
+from pyconsul_agent.errors import DecodeError, naming
+from pyconsul_agent.runtime.enrollment.prepared import Prepared, prepare, read_prepared
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gotypes import parse_duration
+
+SECRET_FILE, TOKEN_FILES = "init.secret", ("server.token", "client.token")
+TTL_S_MAX = 10 * 365 * 86400
+DATACENTER, DOMAIN = patterns.pattern(r"[a-z0-9_-]+"), patterns.pattern(r"[A-Za-z0-9_.-]+")
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Write the files that are missing. `init.secret` comes first, since the others follow from it."""
+    at_most(arguments, 0)
+    datacenter, domain = context.text("datacenter").lower(), context.text("domain").strip(".")
+    ttl_s, now = int(seconds(parse_duration(context.text("ttl")))), int(time.time())
+    if not context.text("out"):
+        raise Failure("-out is missing: name the folder for the files")
+    if not 0 < ttl_s <= TTL_S_MAX:
+        raise Failure("-ttl must be between 1s and 87600h")
+    if not (DATACENTER.fullmatch(datacenter) and DOMAIN.fullmatch(domain)):
+        raise Failure("-datacenter takes letters, digits, - and _, and -domain also dots")
+    folder = Path(context.text("out"))
+    with opening("Error preparing the cluster: "):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
+            made = prepare(datacenter, domain, now, ttl_s, secrets.token_bytes)
+            _create(folder / SECRET_FILE, gojson.encode(made, pretty=True))
+        prepared = _completed(folder, datacenter, domain)
+    ends = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(prepared.ends))
+    if not is_new:
+        context.say(f"{folder} is prepared already. Its files {'expire' if now < prepared.ends else 'expired'} {ends}")
+        return 0
+    names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
+    more = "".join(each for each in names if each not in (" -datacenter dc1", " -domain consul"))
+    context.say(f"""\
+Prepared a cluster. Until {ends}, start each agent with -retry-join for every server, and:
+  the first server:  -init -init-file {folder / SECRET_FILE}{more}
+  other servers:     -join-token-file {folder / TOKEN_FILES[0]}{more}
+  clients:           -join-token-file {folder / TOKEN_FILES[1]}{more}""")
+    return 0
+
+
+def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
+    """What the folder holds, once it has both tokens. Raises Failure, OSError."""
+    cure = "nothing is overwritten, so choose another folder"
+    if not (folder / SECRET_FILE).exists():
+        raise Failure(f"{folder} has a token but no {SECRET_FILE}: {cure}")
+    try:
+        prepared = read_prepared((folder / SECRET_FILE).read_bytes())
+    except DecodeError as error:
+        raise Failure(f"{folder / SECRET_FILE} {error.reason}: {cure}") from None
+    if (prepared.datacenter, prepared.domain) != (datacenter, domain):
+        raise Failure(f"{folder} is prepared for -datacenter {prepared.datacenter} -domain {prepared.domain}: {cure}")
+    for name, token in zip(TOKEN_FILES, prepared.tokens, strict=True):
+        if not os.path.lexists(folder / name):
+            _create(folder / name, f"{token}\n".encode())
+        elif (folder / name).read_bytes().strip() != token.encode():
+            raise Failure(f"{folder / name} does not belong to {SECRET_FILE}: {cure}")
+    return prepared
+
+
+def _create(path: Path, data: bytes) -> None:
+    """A new file of mode 0600, whole or not at all. Raises OSError, also if it exists."""
+    with naming(str(path)), tempfile.NamedTemporaryFile(dir=path.parent, prefix=".") as file:
+        file.write(data)
+        file.flush()
+        fsync(file.fileno())
+        os.link(file.name, path)
+
+
+PREPARE = Command(
+    "consul cluster prepare [options]",
+    f"Writes {SECRET_FILE} for `agent -init -init-file`, and {' and '.join(TOKEN_FILES)} for `agent -join-token-file`, "
+    "so that all machines of a new cluster can start at once. It needs no agent. Repeated, it overwrites nothing.",
+    run,
+    (
+        Flag("datacenter", "string", "Datacenter of the cluster.", "dc1"),
+        Flag("domain", "string", "Domain of the cluster.", "consul"),
+        Flag("out", "string", "Folder for the files; it is made if it is missing.", shown="path"),
+        Flag("ttl", "duration", "How long the files can found the cluster and enroll machines.", "24h"),
+    ),
+)

@@ -1,0 +1,66 @@
+"""`init.secret` of `cluster prepare`: two join tokens, and a CA that only vouches for the one that the founder makes.
+
+The cluster's own secrets are not in it, so two clusters that are founded with one file do not trust each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Authority, StoredJoinToken, Trust
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of, parse_join_token
+
+FILE_BYTES_MAX = 16 * 1024
+
+
+@struct
+class Prepared:
+    """The file as JSON. It founds a cluster until `ends`, when its tokens expire."""
+
+    datacenter: str = wire("Datacenter", default="")
+    domain: str = wire("Domain", default="")
+    ends: int = wire("Ends", default=0)
+    authority: Authority = wire("Authority", default=Authority())
+    tokens: tuple[str, ...] = wire("Tokens", default=(), secret=True)
+
+
+def prepare(datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Callable[[int], bytes]) -> Prepared:
+    """A new one."""
+    authority = certificates.make_authority(now, now)
+    pinned = certificates.fingerprint_of(authority)
+    tokens = tuple(JoinToken(role, pinned, token_bytes(SECRET_BYTES)).text() for role in (SERVER, CLIENT))
+    return Prepared(datacenter=datacenter, domain=domain, ends=now + ttl_s, authority=authority, tokens=tokens)
+
+
+def read_prepared(data: bytes) -> Prepared:
+    """Raises DecodeError, which never quotes the data."""
+    try:
+        found = decode(Prepared, parse(data))
+        pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
+        tokens = [(each.role, each.authority) for each in map(parse_join_token, found.tokens)]
+        if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.fingerprint_of(found.authority) == pinned:
+            return found
+    except (ValueError, DecodeError):
+        pass
+    raise DecodeError("is damaged, or is no init.secret of `cluster prepare`")
+
+
+def vouched(trust: Trust, prepared: Prepared) -> Trust:
+    """A first trust whose CA follows the one that the prepared tokens name."""
+    voucher = prepared.authority
+    return replace(trust, succession=(voucher.certificate, certificates.successor(trust.authorities[0], voucher)))
+
+
+def token_rows(prepared: Prepared) -> tuple[StoredJoinToken, ...]:
+    """What servers keep of the prepared tokens."""
+    digests = {token.role: digest_of(token.secret) for token in map(parse_join_token, prepared.tokens)}
+    return tuple(
+        StoredJoinToken(id=digest[:ID_CHARACTERS], role=role, digest=digest, ends=prepared.ends)
+        for role, digest in digests.items()
+    )

@@ -1,0 +1,82 @@
+"""`agent -init -init-file`: all machines start at once, and one file founds one cluster."""
+
+import asyncio
+import os
+import time
+
+from pyconsul_agent.runtime.enrollment.prepared import prepare
+from pyconsul_agent.wire.go import gojson
+from tests.sim.enrollment_support import simulate
+
+SERVERS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+
+
+def founder(site, prepared, **flags):
+    node = site.add(**flags)
+    node.init_flags = {"init_file": "/init.secret"}
+    site.files(node).write_atomic("/init.secret", gojson.encode(prepared))
+    site.secrets |= set(prepared.tokens)
+    return node
+
+
+async def started_at_once(site):
+    prepared = prepare("dc1", "consul", int(time.time()), 3600, os.urandom)
+    site.flags = {"retry_join": SERVERS}
+    server, client = prepared.tokens
+    nodes = [founder(site, prepared), *map(site.add, (server, server, client))]
+    for node in reversed(nodes):
+        node.start()
+    await asyncio.sleep(30)
+    await site.serving(*nodes)
+    assert await site.voters() == ["n1", "n2", "n3"]
+    return prepared, nodes
+
+
+def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster():
+    async def scenario(site):
+        prepared, (first, *others) = await started_at_once(site)
+        assert prepared.authority.key not in [each["Key"] for each in site.grant(first)["Trust"]["Authorities"]]
+        first.kill()
+        again = founder(site, prepared, name="n1")
+        assert "exists already, with a server at 10.0.0.2:8300: run `cluster remove n1`" in await site.refusal(again)
+
+        for node in others:
+            node.kill()
+        again.start()
+        await asyncio.sleep(10)
+        assert again.raft.is_leader
+        for node in others:
+            node.start()
+        await asyncio.sleep(15)
+        assert not again.process.running
+        assert "exists already" in "".join(site.log[-200:])
+        assert site.grant(again)["Trust"]["GossipKeys"] != site.grant(others[0])["Trust"]["GossipKeys"]
+        await site.serving(*others)
+
+    simulate(scenario)
+
+
+def test_a_bad_init_file_ends_the_start_with_its_cause_and_blocks_no_later_one():
+    async def scenario(site):
+        now = int(time.time())
+        good = prepare("dc1", "consul", now, 3600, os.urandom)
+        node = founder(site, good)
+        for content, cause in (
+            (gojson.encode(good)[:-9], "is damaged"),
+            (good.tokens[0].encode(), "is no init.secret"),
+            (gojson.encode(prepare("dc2", "consul", now, 3600, os.urandom)), "prepared for -datacenter=dc2"),
+            (gojson.encode(prepare("dc1", "consul", now - 99, 9, os.urandom)), "has expired"),
+        ):
+            site.files(node).write_atomic("/init.secret", content)
+            assert cause in await site.refusal(node)
+        site.files(node).remove("/init.secret")
+        assert "no such file" in await site.refusal(node)
+        site.files(node).write_atomic("/init.secret", gojson.encode(good))
+        node.start()
+        await asyncio.sleep(5)
+        node.kill()
+        site.files(node).remove("/init.secret")
+        node.start()
+        await site.join(good.tokens[1])
+
+    simulate(scenario)

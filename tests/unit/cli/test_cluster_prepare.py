@@ -1,0 +1,45 @@
+"""`cluster prepare`: three private files, which it never overwrites."""
+
+import pytest
+
+from pyconsul_agent.cli.main import main
+from pyconsul_agent.wire.join_token import parse_join_token
+
+
+def contents(folder):
+    return {path.name: path.read_text() for path in folder.iterdir()}
+
+
+def test_the_files_are_private_and_a_second_run_only_adds_what_is_missing(tmp_path, capsys):
+    folder = tmp_path / "new"
+    assert main(["cluster", "prepare", "-out", str(folder)]) == 0
+    first = contents(folder)
+    assert sorted(first) == ["client.token", "init.secret", "server.token"]
+    assert {path.stat().st_mode & 0o777 for path in folder.iterdir()} == {0o600}
+    assert [parse_join_token(first[f"{role}.token"]).role for role in ("server", "client")] == ["server", "client"]
+    (folder / "client.token").unlink()
+    assert main(["cluster", "prepare", "-out", str(folder)]) == 0
+    assert contents(folder) == first
+    said = capsys.readouterr().out
+    assert "is prepared already" in said
+    assert "PYC1-" not in said
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "cause"),
+    [
+        ("init.secret", [], "is damaged"),
+        ("server.token", [], "does not belong to init.secret"),
+        ("other", ["-datacenter=dc2"], "is prepared for -datacenter dc1"),
+        ("other", ["-datacenter=a b"], "-datacenter takes"),
+        ("other", ["-ttl=0s"], "-ttl must be"),
+        ("other", ["-out="], "-out is missing"),
+    ],
+)
+def test_what_does_not_fit_is_refused_and_left_alone(tmp_path, capsys, name, flags, cause):
+    assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0
+    (tmp_path / name).write_text("something else")
+    before = contents(tmp_path)
+    assert main(["cluster", "prepare", "-out", str(tmp_path), *flags]) == 1
+    assert cause in capsys.readouterr().err
+    assert contents(tmp_path) == before
