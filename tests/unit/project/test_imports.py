@@ -90,6 +90,7 @@ ALLOWED: dict[str, set[str]] = {
     "pytest_plugin": {"sync", "embed", "env", "version"},
     "cli": {"api", "env", "config", "telemetry", "query", "watch", "wire", "structs", "errors", "version"},
     "cli.commands.acl": {"acl", "cli", "wire", "errors"},
+    "cli.commands.cluster_prepare": {"cli", "env", "runtime", "wire", "structs", "errors"},
     "cli.commands.connect_proxy": {"api", "cli", "proxy", "telemetry", "errors"},
     "cli.commands.connect_envoy": {"cli", "cli.envoy_grpc", "xds", "structs", "errors"},
     "cli.envoy_grpc": {"cli", "env", "xds"},
