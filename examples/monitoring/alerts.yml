@@ -1,7 +1,7 @@
 groups:
   - name: consul
     rules:
-      # Every server counts the findings of the whole datacenter.
+      # Every server counts the findings of the whole datacenter, those of certificates and backups among them.
       - alert: ConsulBroken
         expr: max by (kind) (consul_agent_findings{severity="critical"}) > 0
         for: 1m

@@ -119,6 +119,7 @@ class Agent:
             options, env, self.delegate, self._metrics.registry,
             certificates=self._certificates, tokens=self._own_tokens, sync=self._sync,
             join_error=lambda: self._joins.lan.error,
+            backups=None if self._enrollment is None else self._enrollment.backup_status,
         )  # fmt: skip
         self._make_interfaces()
         poster = HTTPPoster(parts.make_client(env, AgentTLS()))  # the agent's certificate is not for them

@@ -22,9 +22,11 @@ from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.service import EnrollmentService
 from pyconsul_agent.server.seams import Remote
 from pyconsul_agent.structs.enrollment import Grant, Trust
+from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.swim.keyring import Keyring
 
 
@@ -51,6 +53,7 @@ class Enrollment:
         tls.accepts = self._peers.admit
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
+        self._backups: Backups | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
         self._holdings = Holdings(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
@@ -68,7 +71,14 @@ class Enrollment:
         """The part of a server."""
         self._service = EnrollmentService(core, remote, is_ready, self._holdings, self._lifetime_s)
         self._peers.is_client = self._service.is_client
+        backup = self._options.backup
+        path = backup.path or f"{self._options.data_dir}/backups"
+        self._backups = Backups(core, self._holdings, path=path, interval_s=backup.interval, retain=backup.retain)
         return self._service
+
+    def backup_status(self) -> BackupStatus:
+        """For the findings."""
+        return BackupStatus() if self._backups is None else self._backups.status()
 
     def start(self, tasks: TaskOwner, lan: GossipPool, find: Find, fatal: Callable[[BaseException], None]) -> None:
         """Once the pool runs."""
@@ -83,6 +93,8 @@ class Enrollment:
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask), "enrollment without a leader")
             tasks.start(give_way(holdings, exchange, seeds, fatal), "search for an earlier cluster")
+        if self._backups is not None:
+            tasks.start(self._backups.run(), "backups")
 
     def _use(self, grant: Grant) -> None:
         authorities = certificates("".join(each.certificate for each in grant.trust.authorities))

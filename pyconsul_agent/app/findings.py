@@ -25,7 +25,7 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus, release_of
 from pyconsul_agent.structs.methods import STATUS_LEADER
-from pyconsul_agent.structs.observations import ACLS_OFF, Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, BackupStatus, Observations, Peer
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.registry import Registry
 from pyconsul_agent.wire.netrpc import without_wrapping
@@ -64,6 +64,7 @@ class Findings:
         tokens: OwnTokens,
         sync: AntiEntropy,
         join_error: Callable[[], str],
+        backups: Callable[[], BackupStatus] | None = None,
     ) -> None:
         self._options = options
         self._env = env
@@ -73,6 +74,7 @@ class Findings:
         self._tokens = tokens
         self._sync = sync
         self._join_error = join_error
+        self._backups = backups or BackupStatus
         self._ledger = Ledger()
         self._turn = asyncio.Lock()
         self._scale = 1
@@ -135,10 +137,13 @@ class Findings:
             node_denied=self._sync.is_node_denied,
             coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
+            backups=self._backups(),
         )
         self._ledger.take(seen, clock.monotonic())
         node.reports.publish(self._ledger.told, leads=seen.server.leads, acls=seen.acls)
         self._measure()
+        if seen.backups.age_s is not None:
+            self._registry.gauge("backup.age_seconds", seen.backups.age_s)
 
     def _peer(self, member: Member, asked_at: float) -> Peer:
         heard = self._node.reports.heard.get(member.name)

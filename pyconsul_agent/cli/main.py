@@ -193,6 +193,7 @@ COMMANDS: dict[str, Entry] = {
     ),
     "snapshot agent": Entry("Saves snapshots at an interval and keeps the newest", "snapshot_agent:SNAPSHOT_AGENT"),
     "snapshot decode": Entry("Prints the records of a snapshot file as JSON", "snapshot:DECODE"),
+    "snapshot decrypt": Entry("Makes an ordinary archive of a backup", "snapshot:DECRYPT"),
     "snapshot inspect": Entry("Displays information about a Consul snapshot file", "snapshot:INSPECT"),
     "snapshot restore": Entry("Restores snapshot of Consul server state", "snapshot:RESTORE"),
     "snapshot save": Entry("Saves snapshot of Consul server state", "snapshot:SAVE"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.join_token import parse_join_token
 
 CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
+BACKUP_S_MIN = 10.0
 TOKEN_FILE_BYTES_MAX = 4096
 IDENTITY_BYTES_MAX = 4 * 1024 * 1024
 OTHER_DATA = ("raft", "serf")
@@ -99,6 +101,10 @@ def refuse_conflicts(options: Options, role: str) -> None:
         raise ConfigError(f"this machine is enrolled as a {role}, as its join token says: leave `server` out")
     if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:
         raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
+    if options.backup.retain < 1 or not (options.backup.interval == 0 or options.backup.interval >= BACKUP_S_MIN):
+        raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")
+    if options.backup.path and posixpath.normpath(options.backup.path) == posixpath.normpath(options.data_dir):
+        raise ConfigError("backup.path cannot be the data directory, which holds the backups' key: name another folder")
     rpc = (options, options.tls.defaults, options.tls.internal_rpc)
     taken = {
         "-dev": options.dev_mode,

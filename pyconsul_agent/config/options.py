@@ -453,6 +453,15 @@ class EnrollmentOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class BackupOptions:
+    """`backup`: what each server of an enrolled cluster saves."""
+
+    interval: float = duration(HOUR_S)
+    retain: int = integer(24)
+    path: str = text()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Enrolled:
     """An agent that is enrolled, or is about to be: with `join_token`, or without one by founding a cluster."""
 
@@ -570,6 +579,7 @@ class Options:
     tls_prefer_server_cipher_suites: bool = flag(debug="TLSPreferServerCipherSuites")
     auto_encrypt: AutoEncrypt = section(AutoEncrypt())
     enrollment: EnrollmentOptions = section(EnrollmentOptions())
+    backup: BackupOptions = section(BackupOptions())
     enrolled: Enrolled | None = derived(None)
     connect: Connect = section(Connect())
     default_intention_policy: str = text()

@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul_agent.config.build import build, check
 from pyconsul_agent.config.merge import merge
-from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Options
+from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, BackupOptions, Options
 from pyconsul_agent.config.origins import Origins, locating
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
@@ -111,6 +111,9 @@ def load(sources: Sources, files: Files) -> Options:
         options = build(_merged(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _enrolls(sources, options.data_dir, files):
             options = _as_enrolled(options, parts, sources, files)
+        elif options.backup != BackupOptions():
+            unused = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
+            options = replace(options, warnings=(*options.warnings, unused))
     return replace(options, origins=origins)
 
 

@@ -56,6 +56,8 @@ class Trust:
     stage: str = wire("Stage", default="")
     removal: str = wire("Removal", default="")
     """SERVER or CLIENT while the rotation is that of a removal."""
+    restored: int = wire("Restored", default=0)
+    """The generation with which `-init -restore` last began the cluster anew."""
 
 
 @struct
@@ -202,6 +204,7 @@ class Progress:
     stage: str = wire("Stage", default="")
     machines: tuple[MachineProgress, ...] = wire("Machines", default=())
     exposed_tokens: Mapping[str, str] | None = wire("ExposedTokens", default=None)
+    replaces_backup_key: bool = wire("ReplacesBackupKey", default=False)
 
 
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)

@@ -78,6 +78,15 @@ class JudgedServer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class BackupStatus:
+    """The backups of an enrolled server. `age_s` is that of the newest verified one, `failure` of the last attempt."""
+
+    age_s: float | None = None
+    is_overdue: bool = False
+    failure: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ServerObservations:
     """What only a server can see."""
 
@@ -128,5 +137,6 @@ class Observations:
     """Free and total bytes of the data directory."""
     unused_raft: str = ""
     """A server's folder in a client's data directory."""
+    backups: BackupStatus = field(default_factory=BackupStatus)
     unseen: tuple[str, ...] = ()
     """What could not be observed."""

@@ -27,6 +27,7 @@ GAUGES = _all(
     ("agent.findings", "ours: what `/v1/status/diagnosis` lists, labels kind and severity; 0 after the cure"),
     ("autopilot.failure_tolerance", "voters that may fail before the quorum is lost; on the leader"),
     ("autopilot.healthy", "1 when autopilot holds every server for healthy; on the leader"),
+    ("backup.age_seconds", "ours: age of the newest verified backup; on enrolled servers that have one"),
     ("history.bytes", "size of the journal that counts against history.max_bytes; on servers"),
     ("history.failing", "1 while the journal cannot be written; on servers"),
     ("history.reach", "seconds that the journal reaches back; on servers"),

@@ -70,6 +70,8 @@ KINDS: Mapping[str, Kind] = {
     "connect-ca-expired": _ROTATE,
     "connect-ca-not-yet-valid": _CHECK_CLOCK,
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
+    "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
+    "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(
         'See "Mixed servers" in the manual\'s page on versions.',

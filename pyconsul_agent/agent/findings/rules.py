@@ -175,6 +175,15 @@ def _storage(seen: Observations) -> Iterator[Fault]:
         yield Fault("journal-unwritable", WARNING, seen.node, summary)
 
 
+def _backups(seen: Observations) -> Iterator[Fault]:
+    age_s, failure = seen.backups.age_s, seen.backups.failure
+    newest = "It has no verified backup" if age_s is None else f"Its newest verified backup is {_span(age_s)} old"
+    if failure:
+        yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and saving one fails ({failure}).")
+    elif seen.backups.is_overdue:
+        yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
+
+
 def _state(seen: Observations) -> Iterator[Fault]:
     if seen.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root.")
@@ -191,7 +200,7 @@ def _unseen(seen: Observations) -> Iterator[Fault]:
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _lifetimes, _certificates, _calls, _gossip, _leader, _other_leader, _servers, _tolerance, _tokens, _registrations,
-    _storage, _state, _unseen,
+    _storage, _backups, _state, _unseen,
 )  # fmt: skip
 
 

@@ -106,6 +106,8 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
         context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
     _follow(context, begun)
     context.say(f"Removed {arguments[0]}")
+    if begun.get("ReplacesBackupKey"):
+        context.say("It knew the backups' key, which is replaced: copy backup.key again, since new backups need it")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""`snapshot save|restore|inspect|decode`."""
+"""`snapshot save|restore|inspect|decode|decrypt`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import IO
 from urllib.parse import quote
 
@@ -20,6 +20,7 @@ from pyconsul_agent.cli.terminal import Counted, Progress
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import DecodeError, naming
 from pyconsul_agent.structs.raft import SnapshotMeta
+from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.go.gojson import Ordered, encode
 from pyconsul_agent.wire.snapshot import ArchiveReader, encode_meta
 from pyconsul_agent.wire.snapshot_records import Census, Count, census, documents
@@ -32,6 +33,10 @@ CA_KEY_FILE = Flag(
     f"missing. Default: {SHARED_KEY_NAME} beside the archive.", shown="path",
 )  # fmt: skip
 CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
+BACKUP_KEY_FILE = Flag(
+    "backup-key-file", "string", f"The {backup.KEY_FILE} of an enrolled server, if FILE is one of its backups.",
+    shown="path",
+)  # fmt: skip
 CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 
@@ -111,9 +116,7 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
 def run_restore(context: Context, arguments: Sequence[str]) -> int:
     """Send an archive."""
     path = _file_of(arguments)
-    with opening("Error opening snapshot file: "):
-        file = open(path, "rb")  # noqa: SIM115 -- closed below
-    with file, ExitStack() as temporary:
+    with _archive(context, path) as file, ExitStack() as temporary:
         try:
             sent = _unsealed(context, file, path, temporary)
         except (OSError, ValueError) as error:
@@ -125,6 +128,26 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
         ):
             context.api().upload("/v1/snapshot", Counted(sent, progress)).expect_ok()
     context.say("Restored snapshot")
+    return 0
+
+
+def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
+    """Write the archive that a backup holds."""
+    if len(arguments) != 2 or not context.text("backup-key-file"):
+        return context.misused("-backup-key-file, a backup and the name of a new file are needed")
+    path, out = arguments
+    if os.path.lexists(out):
+        return context.complain(f"{out} exists already: name a new file")
+    unverified = f"{out}.unverified"
+    with _archive(context, path) as file, opening("Error writing snapshot file: "):
+        try:
+            with Progress(context.err, "Writing", 0) as progress, failing("Error reading snapshot", DecodeError):
+                _write(unverified, _pieces(file), progress)
+                index = meta_of(unverified).index
+            os.replace(unverified, out)
+        finally:
+            _remove(unverified)
+    context.say(f"Wrote and verified snapshot to index {index}. It holds all secrets of the cluster in clear")
     return 0
 
 
@@ -142,10 +165,7 @@ def _with_state(
     context: Context, arguments: Sequence[str], show: Callable[[Context, SnapshotMeta, Iterator[bytes]], int]
 ) -> int:
     """Verify the whole archive, then hand its state to `show`."""
-    path = _file_of(arguments)
-    with opening("Error opening snapshot file: "):
-        file = open(path, "rb")  # noqa: SIM115 -- closed below
-    with file, tempfile.TemporaryFile() as state:
+    with _archive(context, _file_of(arguments)) as file, tempfile.TemporaryFile() as state:
         with failing("Error reading snapshot", DecodeError, OSError):
             meta = _read(file, state.write)
         state.seek(0)
@@ -242,6 +262,26 @@ def _file_of(arguments: Sequence[str]) -> str:
     if not any(arguments):
         raise Failure("Missing FILE argument")
     return arguments[0]
+
+
+@contextmanager
+def _archive(context: Context, path: str) -> Iterator[IO[bytes]]:
+    """An archive for reading: the file, or what it holds if it is a backup. Raises Failure."""
+    with opening("Error opening snapshot file: "):
+        file = open(path, "rb")  # noqa: SIM115 -- closed below
+    with file:
+        if not file.peek(len(backup.MAGIC)).startswith(backup.MAGIC):
+            yield file
+            return
+        keys: list[bytes] = []
+        with tempfile.TemporaryFile() as plain:
+            with opening(f"Error decrypting {path}: "), failing(f"Error decrypting {path}", DecodeError):
+                if key_path := context.text("backup-key-file"):
+                    with open(key_path, "rb") as key_file:
+                        keys = backup.decode_keys(key_file.read(backup.KEY_FILE_BYTES_MAX))
+                plain.writelines(backup.decrypted(_pieces(file), keys))
+                plain.seek(0)
+            yield plain
 
 
 def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
@@ -354,19 +394,27 @@ RESTORE = Command(
     "consul snapshot restore [options] FILE",
     "Replaces the state of all servers by that in FILE. What was written since it was saved is lost.",
     run_restore,
-    (CA_KEY_FILE,),
+    (BACKUP_KEY_FILE, CA_KEY_FILE),
     groups="CS",
 )
 DECODE = Command(
-    "consul snapshot decode FILE",
+    "consul snapshot decode [options] FILE",
     "Prints each record of FILE as a line of JSON, without a server. Secrets in it, such as tokens, are printed too.",
     run_decode,
+    (BACKUP_KEY_FILE,),
+)
+DECRYPT = Command(
+    "consul snapshot decrypt [options] FILE OUT",
+    "Writes the ordinary archive OUT, which Consul can restore too, from the backup FILE of an enrolled server.",
+    run_decrypt,
+    (BACKUP_KEY_FILE,),
 )
 INSPECT = Command(
     "consul snapshot inspect [options] FILE",
     "Shows what FILE holds, without a server.",
     run_inspect,
     (
+        BACKUP_KEY_FILE,
         Flag("format", "string", "How to print: pretty or json.", default="pretty"),
         Flag("kvdepth", "int", "How many parts of a key make a group.", default=2),
         Flag("kvdetails", "bool", "Also count the keys by group."),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.runtime.enrollment.certificates import YEAR_S, end_of
@@ -81,7 +83,8 @@ class Rotation(Family):
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
                 raise RPCError("no machine of that name is enrolled")
-        return self._progress(with_tokens=self._rows.trust().removal == SERVER)
+        is_thorough = self._rows.trust().removal == SERVER
+        return replace(self._progress(with_tokens=is_thorough), replaces_backup_key=is_thorough)
 
     async def advance(self) -> None:
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""

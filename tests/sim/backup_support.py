@@ -1,0 +1,29 @@
+"""The backups of simulated servers."""
+
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.wire.backup import decode_keys, decrypted
+from pyconsul_agent.wire.snapshot import ArchiveReader
+
+FOLDER = f"{DATA_DIR}/backups"
+
+
+def backups(site, node):
+    """Their paths, the oldest first."""
+    files = site.files(node)
+    return [f"{FOLDER}/{name}" for name in files.list_dir(FOLDER)] if files.is_dir(FOLDER) else []
+
+
+def state_in(site, node, path, key_file=None):
+    """The state stream of a backup."""
+    keys, state = decode_keys((key_file or site.read(node, "backup.key")).encode()), []
+    reader = ArchiveReader(state.append)
+    for piece in decrypted([site.files(node).read(path)], keys):
+        reader.feed(piece)
+    reader.finish()
+    return b"".join(state)
+
+
+async def findings(site, node):
+    """The summaries of those that are about this node, by kind."""
+    found = (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"] or ()
+    return {each["Kind"]: each["Summary"] for each in found if each["Node"] == node.flags["node_name"]}

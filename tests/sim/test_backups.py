@@ -1,0 +1,135 @@
+"""The backups that each enrolled server saves by default."""
+
+import asyncio
+import errno
+
+import pytest
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.server.enrollment.backup_folder import RESERVE_BYTES_MAX
+from pyconsul_agent.sim.cluster import DATA_DIR
+from tests.sim.backup_support import FOLDER, backups, findings, state_in
+from tests.sim.enrollment_support import ROUTES, simulate
+
+OFTEN = {"interval": "20s", "retain": 3}
+
+
+def test_the_first_backup_comes_soon_shows_no_secret_and_restarts_add_none():
+    async def scenario(site):
+        node = await site.found()
+        await asyncio.sleep(6)
+        (path,) = backups(site, node)
+        seed = site.grant(node)["Trust"]["Seeds"][0].encode()
+        assert seed in state_in(site, node, path)
+        assert b"\x1f\x8b\x08" not in site.files(node).read(path)[:64]
+        site.secrets.add(site.read(node, "backup.key").strip())
+        for _ in range(3):
+            node.kill(power_loss=True)
+            node.start()
+            await asyncio.sleep(10)
+        assert backups(site, node) == [path]
+        gauges = {each["Name"]: each["Value"] for each in (await site.ok("GET /v1/agent/metrics"))["Gauges"]}
+        assert [20 < age_s < 35 for name, age_s in gauges.items() if name.endswith("backup.age_seconds")] == [True]
+        node.kill()
+        site.files(node).write_atomic(path, site.files(node).read(path)[:-1])
+        node.start()
+        await asyncio.sleep(10)
+        assert seed in state_in(site, node, backups(site, node)[1])
+
+    simulate(scenario)
+
+
+def test_a_failing_disk_is_named_and_costs_no_backup_and_no_room_of_raft():
+    async def scenario(site):
+        node = await site.found(backup=OFTEN)
+        files, disk = site.files(node), node.host.disk
+        files.make_dirs(FOLDER)
+        files.write_atomic(foreign := f"{FOLDER}/20200101T000000Z-n1-00000000.backup", b"of an earlier cluster")
+        await asyncio.sleep(90)
+        kept = backups(site, node)
+        assert (len(kept), kept[0]) == (4, foreign)
+
+        disk.fail("write", errno.EIO, prefix=FOLDER, count=1000)
+        await asyncio.sleep(45)
+        assert "seconds old, and saving one fails" in (await findings(site, node))["backup-failing"]
+        disk.clear_faults()
+        disk.free_bytes = RESERVE_BYTES_MAX
+        await asyncio.sleep(65)
+        assert "to leave room for raft" in (await findings(site, node))["backup-failing"]
+        assert backups(site, node) == kept
+        await site.serving(node)
+
+        disk.free_bytes *= 2
+        await asyncio.sleep(65)
+        assert "backup-failing" not in await findings(site, node)
+        assert len(backups(site, node)) == 4
+        assert backups(site, node)[-1] > kept[-1]
+
+    simulate(scenario)
+
+
+def test_a_backup_that_is_read_back_damaged_replaces_none(monkeypatch):
+    async def scenario(site):
+        node = await site.found(backup={"interval": "10s", "retain": 1})
+        await asyncio.sleep(8)
+        kept, files = backups(site, node), type(site.files(node))
+        append = files.append
+        monkeypatch.setattr(
+            files,
+            "append",
+            lambda self, path, data, **more: append(
+                self, path, data[::-1] if FOLDER in path and len(data) > 99 else data, **more
+            ),
+        )
+        await asyncio.sleep(30)
+        assert backups(site, node) == kept
+        assert "damaged" in (await findings(site, node))["backup-failing"]
+
+    simulate(scenario)
+
+
+def test_servers_share_a_key_that_only_the_removal_of_one_replaces_and_save_after_each_rotation():
+    async def scenario(site):
+        first, second, third, _ = await site.whole()
+        (key,) = {site.read(node, "backup.key") for node in (first, second, third)}
+        await site.ok(f"POST {ROUTES}rotation", {"Subject": "ca"})
+        await site.settled()
+        await asyncio.sleep(2)
+        ca_key = site.grant(first)["Trust"]["Authorities"][0]["Key"].splitlines()[1].encode()
+        before = backups(site, second)[-1]
+        assert ca_key in state_in(site, second, before, key)
+
+        assert (await site.ok(f"DELETE {ROUTES}machines", {"Subject": "n3"}))["ReplacesBackupKey"]
+        await site.settled()
+        await asyncio.sleep(2)
+        with pytest.raises(DecodeError, match="another key"):
+            state_in(site, second, backups(site, second)[-1], site.read(third, "backup.key"))
+        assert state_in(site, second, backups(site, second)[-1], site.read(first, "backup.key"))
+        assert state_in(site, second, before, site.read(first, "backup.key"))
+
+    simulate(scenario)
+
+
+def test_a_server_without_a_leader_saves_nothing_and_says_that_its_backup_is_overdue():
+    async def scenario(site):
+        first, second, third, _ = await site.whole(backup=OFTEN)
+        token = site.read(third, "recovery.token").strip()
+        first.kill()
+        second.kill()
+        await asyncio.sleep(5)
+        kept = backups(site, third)
+        await asyncio.sleep(120)
+        assert backups(site, third) == kept
+        assert "backup-overdue" in (await site.said("GET /v1/status/diagnosis", at=third, token=token))[1]
+
+    simulate(scenario)
+
+
+def test_an_interval_of_0_switches_backups_off():
+    async def scenario(site):
+        node = await site.found(backup={"interval": "0s"})
+        await asyncio.sleep(130)
+        assert not site.files(node).exists(f"{DATA_DIR}/backups")
+        assert await findings(site, node) == {}
+
+    simulate(scenario)
