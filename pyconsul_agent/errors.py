@@ -304,6 +304,10 @@ class EnqueueTimeout(RaftError):
         super().__init__(text)
 
 
+class StartAgain(ConsulError):
+    """An agent must be stopped and made anew, in the same process."""
+
+
 class StorageError(ConsulError):
     """Durable storage failed. Never retried: the process must stop."""
 

@@ -43,10 +43,11 @@ from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Contexts, Issued, contents, load_contexts
-from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError
+from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, StartAgain
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import Gate
+from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
@@ -56,9 +57,14 @@ from pyconsul_agent.telemetry.logging import LogStream, parse_level
 if TYPE_CHECKING:
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
 
+START_AGAIN = -1
+"""In place of an exit code: whoever runs the agent stops it, and makes another."""
+
 
 class Agent:
     """A whole agent. `finished` is set, with `exit_code`, when it wants its process to end."""
+
+    _pipeline: Pipeline
 
     def __init__(
         self,
@@ -494,6 +500,11 @@ class Agent:
 
     def _fatal(self, error: BaseException) -> None:
         """The agent cannot go on (the disk failed, another has its ID): the process must end."""
+        if isinstance(error, StartAgain):
+            self._log.warn("starting again", reason=str(error))
+            self.exit_code = START_AGAIN
+            self.finished.set()
+            return
         self._log.error("fatal error, stopping", error=str(error))
         self.failure = str(error)
         self.exit_code = 1

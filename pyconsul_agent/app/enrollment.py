@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
+from pyconsul_agent.app.reunion import Reunion
 from pyconsul_agent.app.rivals import give_way
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
@@ -16,7 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Issued
-from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.runtime.enrollment.holdings import Holdings, own_key
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
@@ -54,6 +55,7 @@ class Enrollment:
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
         self._backups: Backups | None = None
+        self._reunion: Reunion | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
         self._holdings = Holdings(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
@@ -69,7 +71,7 @@ class Enrollment:
 
     def service(self, core: Core, remote: Remote, is_ready: Callable[[], bool]) -> EnrollmentService:
         """The part of a server."""
-        self._service = EnrollmentService(core, remote, is_ready, self._holdings, self._lifetime_s)
+        self._service = EnrollmentService(core, remote, is_ready, self._holdings, self._lifetime_s, self._before_return)
         self._peers.is_client = self._service.is_client
         backup = self._options.backup
         path = backup.path or f"{self._options.data_dir}/backups"
@@ -85,7 +87,9 @@ class Enrollment:
         options, env, holdings = self._options, self._env, self._holdings
         self._lan = lan
         seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, holdings.key)
-        renewal = Renewal(holdings, exchange, seeds, lan, env, self._log, fatal)
+        reunion = Reunion(holdings, exchange, seeds, lan, env, self._log, data_dir=options.data_dir, fatal=fatal)
+        renewal = Renewal(holdings, exchange, seeds, lan, env, self._log, fatal, reunion.take)
+        self._reunion = reunion
         tasks.start(renewal.keep(), "enrollment's file")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
@@ -93,8 +97,14 @@ class Enrollment:
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask), "enrollment without a leader")
             tasks.start(give_way(holdings, exchange, seeds, fatal), "search for an earlier cluster")
+            tasks.start(reunion.call(), "call after a restore")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
+
+    async def _before_return(self) -> None:
+        if self._reunion is None:
+            raise RPCError("this server is starting")
+        await self._reunion.admit()
 
     def _use(self, grant: Grant) -> None:
         authorities = certificates("".join(each.certificate for each in grant.trust.authorities))

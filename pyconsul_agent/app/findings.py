@@ -15,7 +15,7 @@ from pyconsul_agent.agent.findings.kinds import KINDS
 from pyconsul_agent.agent.findings.ledger import Ledger
 from pyconsul_agent.app.certificates import Inspection
 from pyconsul_agent.client.node import ClientNode
-from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.options import SET_ASIDE, Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep, timeout
@@ -225,7 +225,9 @@ class Findings:
 
         def look() -> Observations:
             was_server = not seen.is_server and files.is_dir(raft)
-            return replace(seen, disk=files.space(folder), unused_raft=raft if was_server else "")
+            names = files.list_dir(folder) if self._options.enrolled else ()
+            set_aside = tuple(f"{folder}/{name}" for name in names if name.startswith(SET_ASIDE))
+            return replace(seen, disk=files.space(folder), unused_raft=raft if was_server else "", set_aside=set_aside)
 
         try:
             async with timeout(PATIENCE_S):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import replace
 
 from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.app import restore
 from pyconsul_agent.app.joins import Find, finder
 from pyconsul_agent.app.rivals import founded_already, greetings
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
@@ -21,14 +23,17 @@ from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.holdings import own_key, write_identity
 from pyconsul_agent.runtime.enrollment.prepared import FILE_BYTES_MAX, read_prepared, token_rows, vouched
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 
 
-async def enroll(options: Options, env: Env, log: Log) -> None:
-    """Found a cluster or join one, unless that is done. Raises ConfigError with the cause and the cure."""
+async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
+    """Found a cluster, restore or join one, unless that is done. Raises ConfigError with the cause and the cure."""
     path = f"{options.data_dir}/{IDENTITY_FILE}"
     if options.enrolled is None or env.files.exists(path):
+        if env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
+            _begin_anew(options.data_dir, env, log)
         return
     token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
     if not NODE_NAME.fullmatch(options.node_name):
@@ -38,8 +43,14 @@ async def enroll(options: Options, env: Env, log: Log) -> None:
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
         key = own_key(env.files, options.data_dir, make=True)
+        restore.clear_unfinished(env.files, options.data_dir)
         if token is not None:
             identity = await _joined(options, env, log, key, token)
+        elif options.enrolled.restore:
+            exchange, seeds = exchange_of(options, env, key), seeds_of(options, env, finder(options, env, log))
+            identity = await restore.restored(
+                options, options.enrolled, env, log, key, exchange=exchange, seeds=seeds, storage=storage
+            )
         elif options.enrolled.init_file:
             identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file)
         else:
@@ -50,10 +61,23 @@ async def enroll(options: Options, env: Env, log: Log) -> None:
             raise ConfigError(f"cannot store the enrollment: {reason_of(error)}; mend that and start again") from None
     finally:
         unlock()
-    if token is None:
+    if options.enrolled.restore:
+        log.info("Restored the cluster. Its surviving machines return by themselves")
+    elif token is None:
         log.info("Founded a cluster with TLS, ACLs and gossip encryption. `cluster token` prints a join token")
     else:
         log.info("Enrolled", role=identity.grant.role)
+
+
+def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
+    unlock = lock_data_dir(env.files, data_dir)
+    try:
+        folder = restore.set_aside(env.files, data_dir)
+    except OSError as error:
+        raise ConfigError(f"cannot join the restored cluster: {reason_of(error)}; mend that and start again") from None
+    finally:
+        unlock()
+    log.warn("Joining the restored cluster. Writes after its backup are only in the data set aside", folder=folder)
 
 
 def exchange_of(options: Options, env: Env, key: issuing.Key) -> Exchange:

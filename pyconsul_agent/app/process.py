@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.app.compose import Agent
+from pyconsul_agent.app.compose import START_AGAIN, Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
 from pyconsul_agent.app.judgment import judge
 from pyconsul_agent.app.reload import Reread
@@ -26,7 +26,7 @@ from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConsulError, one_line
+from pyconsul_agent.errors import ConfigError, ConsulError, one_line
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from pyconsul_agent.telemetry.sinks import StreamSink
 
@@ -100,7 +100,10 @@ def storage(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], Raft
 
 async def _main(options: Options, env: Env, reread: Reread | None) -> int:
     if options.data_dir:
-        return await _run(options, env, "", reread)
+        while (code := await _run(options, env, "", reread)) == START_AGAIN:
+            with contextlib.suppress(ConfigError):  # as at a reload, the options stay if the new ones are wrong
+                options = reread() if reread else options
+        return code
     with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch:
         return await _run(options, env, scratch, reread)
 
@@ -157,9 +160,10 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if agent is not None:
             logs.release()
             await _stop(agent, logs)
-        await env.blocking.close()
+        if code != START_AGAIN:
+            await env.blocking.close()
         undo()
-        if agent is not None:  # else nobody has seen a log, and an error on stderr says it all
+        if agent is not None and code != START_AGAIN:  # else nobody has seen a log, and an error on stderr says it all
             log.event("exit_code", code=code)
         opened.close()
     return code
@@ -230,7 +234,7 @@ async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs:
 
     if options.enrolled is not None and options.enrolled.join_token:
         logs.release()  # it may take long, and the log says why
-    return await _first(_ending(signals), enroll(options, env, logs.logger())) is None
+    return await _first(_ending(signals), enroll(options, env, logs.logger(), storage(env, logs, ""))) is None
 
 
 async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> bool:
@@ -260,7 +264,8 @@ async def _until_told(
     while True:
         word = await _first(signals.get(), agent.finished.wait())
         if word is None:
-            notices.stopping()
+            if agent.exit_code != START_AGAIN:
+                notices.stopping()
             return agent.exit_code
         log.event("signal", name=word)
         if word == HANGUP:

@@ -1,4 +1,4 @@
-"""Rivals: servers of an earlier cluster from the same `init.secret`, to which a new first server gives way."""
+"""Rivals: servers of an earlier cluster from the same `init.secret` or archive, to which a first server gives way."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Collection
 from contextlib import aclosing, suppress
 
-from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.hostport import endpoint
@@ -14,6 +13,7 @@ from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.structs.enrollment import Authority, Greeting
 
 LOOKUP_S_MAX = 5.0
@@ -21,10 +21,11 @@ LOOK_S = 5.0
 
 
 async def greetings(
-    exchange: Exchange, seeds: Seeds, authorities: Collection[str], known: Collection[Address] = ()
+    exchange: Exchange, seeds: Seeds, authorities: Collection[str], known: Collection[str] = ()
 ) -> dict[str, Greeting]:
     """What those servers of `seeds` and `known` say that one of these CAs vouches for, by `host:port`."""
-    addresses, found = dict.fromkeys(known), {}
+    found: dict[str, Greeting] = {}
+    addresses = {(each.host, each.port): None for each in (parse_join_address(text, 0) for text in known)}
     with suppress(TimeoutError):
         async with timeout(LOOKUP_S_MAX), aclosing(seeds.addresses(lambda name, error: None)) as configured:
             async for address in configured:

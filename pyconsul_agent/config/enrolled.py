@@ -19,6 +19,8 @@ TOKEN_FILE_BYTES_MAX = 4096
 IDENTITY_BYTES_MAX = 4 * 1024 * 1024
 OTHER_DATA = ("raft", "serf")
 """What any agent leaves in its data directory."""
+RESTORE_FILE = "restore.json"
+"""Written before raft's folder by `-restore`: without `enrollment.json` it shows that the restore was cut short."""
 
 
 def defaults(role: str) -> Mapping[str, Any]:
@@ -55,7 +57,14 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
 
 
 def enrolled(
-    data_dir: str, files: Files, environ: Mapping[str, str], *, init: bool, token: str | None, token_file: str | None
+    data_dir: str,
+    files: Files,
+    environ: Mapping[str, str],
+    *,
+    init: bool,
+    token: str | None,
+    token_file: str | None,
+    restore: str | None,
 ) -> Enrolled:
     """What the data directory says, and at the first start the flags and the environment. Raises ConfigError."""
     if not data_dir:
@@ -63,15 +72,21 @@ def enrolled(
     if (identity := stored_identity(files, data_dir)) is not None:
         if init and identity.grant.role != SERVER:
             raise ConfigError(f"-init: {data_dir} is that of an enrolled client; leave the flag out")
+        if restore and restore != identity.restored_from:
+            raise ConfigError(
+                f"-restore: {data_dir} is that of an enrolled server: use an empty data directory, or "
+                "`snapshot restore` to replace the data of a running cluster"
+            )
         return Enrolled(role=identity.grant.role)
-    if any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
+    is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
+    if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
         flag = "-init" if init else "-join-token"
         raise ConfigError(f"{flag}: {data_dir} has data of a cluster without enrollment; use an empty data directory")
     text = _token_text(files, environ, token, token_file)
     if init:
         if text is not None:
             raise ConfigError("-init founds a cluster and a join token joins one: give only one of them")
-        return Enrolled(role=SERVER)
+        return Enrolled(role=SERVER, restore=restore or "")
     try:
         return Enrolled(role=parse_join_token(text or "").role, join_token=text or "")
     except DecodeError as error:

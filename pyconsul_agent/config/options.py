@@ -29,6 +29,8 @@ DAY_S = 86400.0
 HOUR_S = 3600.0
 IDENTITY_FILE = "enrollment.json"
 """In the data directory of an enrolled agent."""
+SET_ASIDE = "before-restore-"
+"""Begins the name of the folder there with a server's data from before a restore."""
 JOIN_TOKEN_VARIABLE = "PYCONSUL_JOIN_TOKEN"  # noqa: S105  (a name)
 
 
@@ -468,6 +470,8 @@ class Enrolled:
     role: str
     join_token: str = field(default="", repr=False)
     init_file: str = ""
+    restore: str = ""
+    backup_key_file: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

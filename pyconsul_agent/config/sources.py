@@ -81,6 +81,8 @@ class Sources:
     warnings: Sequence[str] = ()
     init: bool = False
     init_file: str | None = None
+    restore: str | None = None
+    backup_key_file: str | None = None
     join_token: str | None = field(default=None, repr=False)
     join_token_file: str | None = None
 
@@ -118,8 +120,13 @@ def load(sources: Sources, files: Files) -> Options:
 
 
 def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
-    if sources.init_file is not None and not (sources.init and sources.init_file):
-        raise ConfigError("-init-file needs -init, and the name of a file")
+    for flag, path, needed, is_given in (
+        ("-init-file", sources.init_file, "-init", sources.init),
+        ("-restore", sources.restore, "-init without -init-file", sources.init and sources.init_file is None),
+        ("-backup-key-file", sources.backup_key_file, "-restore", sources.restore),
+    ):
+        if path is not None and not (is_given and path):
+            raise ConfigError(f"{flag} needs the name of a file, and {needed}")
     if sources.init or sources.join_token is not None or sources.join_token_file is not None:
         return True
     if sources.environ.get(JOIN_TOKEN_VARIABLE) or sources.environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE"):
@@ -133,11 +140,12 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
 
     found = enrolled(
         plain.data_dir, files, sources.environ,
-        init=sources.init, token=sources.join_token, token_file=sources.join_token_file,
+        init=sources.init, token=sources.join_token, token_file=sources.join_token_file, restore=sources.restore,
     )  # fmt: skip
     options = build(merge([defaults(found.role), *parts]), warnings=plain.warnings, dev_mode=plain.dev_mode)
     refuse_conflicts(options, found.role)
-    return replace(options, enrolled=replace(found, init_file=sources.init_file or ""))
+    found = replace(found, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
+    return replace(options, enrolled=found)
 
 
 def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from pyconsul_agent.app.compose import Agent
+from pyconsul_agent.app.compose import START_AGAIN, Agent
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
@@ -87,11 +87,27 @@ class Node:
     # --- the process ------------------------------------------------------------------------------------------------
 
     async def _main(self, env: Env) -> None:
+        try:
+            await self._life(env)
+            while self.exit_codes[-1] == START_AGAIN:
+                await self._life(env)
+        finally:
+            await env.blocking.close()
+
+    async def _life(self, env: Env) -> None:
         stop, leave = self._stop, self._leave
 
         def read() -> Options:
             sources = self._sources()
             return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
+
+        def storage(options: Options) -> SimRaftStorage:
+            # Raft's disk stands for this folder, which a restore moves or removes.
+            if options.enrolled is not None and not env.files.exists(f"{DATA_DIR}/raft"):
+                self.host.disk.store.pop("raft", None)
+                env.files.make_dirs(f"{DATA_DIR}/raft")
+                env.files.sync_dir(DATA_DIR)
+            return self._storage(env)
 
         options = read()
         env.files.make_dirs(DATA_DIR)
@@ -103,8 +119,8 @@ class Node:
             if options.enrolled is not None:
                 from pyconsul_agent.app.first_start import enroll
 
-                await enroll(options, env, logs.logger())
-            agent = self.agent = Agent(options, env, logs, lambda _: self._storage(env), reread=read)
+                await enroll(options, env, logs.logger(), storage)
+            agent = self.agent = Agent(options, env, logs, storage, reread=read)
             self._watch(agent)
             await agent.start()
             self.started = True
@@ -118,7 +134,6 @@ class Node:
         finally:
             if agent is not None:
                 await agent.stop()
-            await env.blocking.close()
 
     def _sources(self) -> Sources:
         return Sources(flags=self.flags, init=self.init, join_token=self.join_token, **self.init_flags)

@@ -105,6 +105,8 @@ class Identity:
     founding: bool = wire("Founding", default=False)
     join_tokens: tuple[StoredJoinToken, ...] = wire("JoinTokens", default=())
     """Those of `cluster prepare`, which a founder writes to the state."""
+    restored_from: str = wire("RestoredFrom", default="")
+    """The archive of `-restore`."""
 
 
 # --- calls without a certificate ------------------------------------------------------------------------------------
@@ -118,6 +120,8 @@ class Greeting:
     now: int = wire("Now", default=0)
     begins: int = wire("Begins", default=0)
     """That of its trust, which tells two clusters of one `init.secret` apart."""
+    restored: int = wire("Restored", default=0)
+    has_leader: bool = wire("Leader", default=False)
 
 
 @struct

@@ -137,6 +137,8 @@ class Observations:
     """Free and total bytes of the data directory."""
     unused_raft: str = ""
     """A server's folder in a client's data directory."""
+    set_aside: tuple[str, ...] = ()
+    """The folders with a server's data from before a restore."""
     backups: BackupStatus = field(default_factory=BackupStatus)
     unseen: tuple[str, ...] = ()
     """What could not be observed."""

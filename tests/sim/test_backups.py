@@ -110,6 +110,7 @@ def test_servers_share_a_key_that_only_the_removal_of_one_replaces_and_save_afte
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_a_server_without_a_leader_saves_nothing_and_says_that_its_backup_is_overdue():
     async def scenario(site):
         first, second, third, _ = await site.whole(backup=OFTEN)

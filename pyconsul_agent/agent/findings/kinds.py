@@ -72,6 +72,7 @@ KINDS: Mapping[str, Kind] = {
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
+    "data-set-aside": Kind("Take from it what you need, as the manual's page on backups says, and remove the folder."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(
         'See "Mixed servers" in the manual\'s page on versions.',

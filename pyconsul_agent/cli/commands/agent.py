@@ -108,6 +108,8 @@ FLAGS = (
     Flag("join-token", "string", "At the first start, enroll with this token of `cluster token`, through -retry-join. "
          "Also from PYCONSUL_JOIN_TOKEN."),
     Flag("join-token-file", "string", "File that holds the join token. Also from PYCONSUL_JOIN_TOKEN_FILE."),
+    Flag("restore", "string", "With -init: begin with this backup, as the new first server of its cluster."),
+    Flag("backup-key-file", "string", "The backup.key that opens the backup of -restore."),
     Flag("dc", "string", "", hidden=True, store="datacenter"),
     Flag("atlas-join", "bool", "", hidden=True),
     *(Flag(name, "string", "", hidden=True) for name in GONE),
@@ -146,6 +148,8 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
         warnings=warnings,
         init=given.get("init") is True,
         init_file=str(given["init-file"]) if "init-file" in given else None,
+        restore=str(given["restore"]) if "restore" in given else None,
+        backup_key_file=str(given["backup-key-file"]) if "backup-key-file" in given else None,
         join_token=str(given["join-token"]) if "join-token" in given else None,
         join_token_file=str(given["join-token-file"]) if "join-token-file" in given else None,
     )

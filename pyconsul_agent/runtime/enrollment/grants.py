@@ -41,6 +41,16 @@ def token_secret(seed: str, purpose: str) -> str:
     return uuid_of(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
 
 
+def proof_of(grant: Grant, fingerprint: str) -> str:
+    """What shows a machine's role to a cluster restored from before it enrolled. Only servers know the seed."""
+    return server_proof(grant.trust, fingerprint) if grant.role == SERVER else grant.agent_token
+
+
+def server_proof(trust: Trust, fingerprint: str) -> str:
+    """That of a server."""
+    return token_secret(trust.seeds[-1], f"{SERVER} {fingerprint}")
+
+
 def make_grant(trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int) -> Grant:
     """With a new certificate. `trust` is a server's."""
     ends = now + lifetime_s

@@ -16,12 +16,13 @@ from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange
+from pyconsul_agent.runtime.enrollment.grants import proof_of
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
-from pyconsul_agent.structs.enrollment import GENERATION_TAG, GrantReply, GrantRequest
+from pyconsul_agent.structs.enrollment import GENERATION_TAG, Grant, GrantReply, GrantRequest
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.telemetry.sparing import SparingLog
 
@@ -69,7 +70,7 @@ class Seeds:
 
 
 class Renewal:
-    """`removed` is told when a server says that this machine has been removed."""
+    """`removed` is told when a server says that this machine has been removed; `take` gets each grant."""
 
     def __init__(
         self,
@@ -80,6 +81,7 @@ class Renewal:
         env: Env,
         log: Log,
         removed: Callable[[ConsulError], None],
+        take: Callable[[Grant], None],
     ) -> None:
         self._holdings = holdings
         self._exchange = exchange
@@ -90,6 +92,7 @@ class Renewal:
         self._log = log
         self._sparing = SparingLog(env.clock.monotonic)
         self._removed = removed
+        self._take = take
 
     async def follow(self) -> None:
         """A client's work, until cancelled: wait at a server for the next generation, and renew in time."""
@@ -130,7 +133,7 @@ class Renewal:
                 trust, failed = holdings.trust, partial(self._failed, endpoint(host, port))
                 request = GrantRequest(
                     name=holdings.identity.name,
-                    agent_token=holdings.identity.grant.agent_token,
+                    agent_token=proof_of(holdings.identity.grant, holdings.fingerprint),
                     generation=trust.generation,
                     wait_ms=int(wait_s * 1000),
                 )
@@ -150,7 +153,7 @@ class Renewal:
                     failed(ConsulError(reply.refusal))
                     continue
                 if reply.grant is not None:
-                    holdings.take(reply.grant)
+                    self._take(reply.grant)
                 return reply
         return None
 

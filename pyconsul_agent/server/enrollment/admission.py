@@ -11,7 +11,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
-from pyconsul_agent.runtime.enrollment.grants import token_secret
+from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.roll import Roll
@@ -104,11 +104,13 @@ class Admission(Family):
 
     def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
         """A machine whose row a restore has taken: only servers can have made the token that belongs to its key."""
-        expected = token_secret(trust.seeds[-1], request.fingerprint).encode()
+        of_server = server_proof(trust, request.fingerprint).encode()
+        is_server = compare_digest(of_server, request.agent_token.encode("utf-8", "replace"))
+        expected = of_server if is_server else token_secret(trust.seeds[-1], request.fingerprint).encode()
         is_proven = trust.removal != SERVER and compare_digest(expected, request.agent_token.encode("utf-8", "replace"))
         if not is_proven or holder or any(each.fingerprint == request.fingerprint for each in self._rows.machines()):
             return GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
-        role = SERVER if request.fingerprint in trust.servers else CLIENT
+        role = SERVER if is_server or request.fingerprint in trust.servers else CLIENT
         return Machine(name=request.name, role=role, fingerprint=request.fingerprint)
 
     def _refusal(self, token: StoredJoinToken, request: AdmitRequest, holder: Machine | None) -> str:

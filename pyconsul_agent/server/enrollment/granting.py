@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
 from pyconsul_agent.env.base import Address, Clock
@@ -37,7 +39,16 @@ class Granting:
     """Implements `RPCService`; `others` answers the methods that are not enrollment's."""
 
     def __init__(
-        self, holdings: Holdings, rows: Rows, remote: Remote, clock: Clock, others: RPCService, *, lifetime_s: int
+        self,
+        holdings: Holdings,
+        rows: Rows,
+        remote: Remote,
+        clock: Clock,
+        others: RPCService,
+        *,
+        lifetime_s: int,
+        has_leader: Callable[[], bool],
+        before_return: Callable[[], Awaitable[None]],
     ) -> None:
         self._holdings = holdings
         self._rows = rows
@@ -45,12 +56,22 @@ class Granting:
         self._clock = clock
         self._others = others
         self._lifetime_s = lifetime_s
+        self._has_leader = has_leader
+        self._before_return = before_return
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Answer a call. Raises RPCError."""
         if method_name == GREET.name:
             trust = self._holdings.trust
-            return msgpack.encode(Greeting(succession=trust.succession, now=self._holdings.now, begins=trust.begins))
+            return msgpack.encode(
+                Greeting(
+                    succession=trust.succession,
+                    now=self._holdings.now,
+                    begins=trust.begins,
+                    restored=trust.restored,
+                    has_leader=self._has_leader(),
+                )
+            )
         if method_name != GRANT.name:
             return await self._others.serve(method_name, body, peer)
         if len(body) > REQUEST_BYTES_MAX:
@@ -68,6 +89,8 @@ class Granting:
         own, fingerprint = self._holdings, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
             return REMOVED
+        if 0 < request.generation < own.trust.restored:
+            await self._before_return()
         # A first request is the leader's even for a known key: its earlier one may have been cut short.
         if request.secret or not self._role(request.name, fingerprint):
             admitted = await self._admit(request, fingerprint)

@@ -26,16 +26,26 @@ ASK_OTHERS_S = 5.0
 
 
 class EnrollmentService:
-    """Implements `server.seams.Enrolling`. `lifetime_s` is that of the certificates that this server signs."""
+    """Implements `server.seams.Enrolling`. `lifetime_s` is that of the certificates that this server signs.
+
+    `before_return` may refuse a machine that comes from before a restore.
+    """
 
     def __init__(
-        self, core: Core, remote: Remote, is_ready: Callable[[], bool], holdings: Holdings, lifetime_s: int
+        self,
+        core: Core,
+        remote: Remote,
+        is_ready: Callable[[], bool],
+        holdings: Holdings,
+        lifetime_s: int,
+        before_return: Callable[[], Awaitable[None]],
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
         self._core = core
         self._remote = remote
         self._holdings = holdings
         self._lifetime_s = lifetime_s
+        self._before_return = before_return
         self._sparing = SparingLog(env.clock.monotonic)
         self._admin_token = ""
         self._rows = rows = Rows(core.store, core.raft, holdings.trust.cluster)
@@ -60,7 +70,16 @@ class EnrollmentService:
     def anonymous(self, others: RPCService) -> RPCService:
         """See `Enrolling`."""
         clock = self._core.env.clock
-        return Granting(self._holdings, self._rows, self._remote, clock, others, lifetime_s=self._lifetime_s)
+        return Granting(
+            self._holdings,
+            self._rows,
+            self._remote,
+            clock,
+            others,
+            lifetime_s=self._lifetime_s,
+            has_leader=lambda: bool(self._core.raft.leader_address),
+            before_return=self._before_return,
+        )
 
     def is_leaving(self, name: str) -> bool:
         """See `Enrolling`."""

@@ -1,0 +1,158 @@
+"""`-init -restore` in the data directory: that of the new first server, and that of a server that has survived.
+
+Both happen before the agent is made (docs/decisions/0019-backups.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.agent.persist import node_id
+from pyconsul_agent.app.rivals import greetings
+from pyconsul_agent.app.settings import server_config
+from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
+from pyconsul_agent.config.options import IDENTITY_FILE, SET_ASIDE, Enrolled, Options
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, reason_of
+from pyconsul_agent.runtime.enrollment import certificates, grants
+from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.holdings import KEY_FILE
+from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.runtime.raft.storage import RaftStorage
+from pyconsul_agent.server.enrollment.restoring import SavedCluster, authorities_in
+from pyconsul_agent.structs.base import GoTime, struct, wire
+from pyconsul_agent.structs.enrollment import SERVER, Identity
+from pyconsul_agent.structs.raft import Suffrage
+from pyconsul_agent.wire.backup import KEY_FILE_BYTES_MAX, decode_keys
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gotypes import format_time
+
+NEXT_FILE = "enrollment.next"
+"""The identity with which a surviving server starts next."""
+AWAITED_S = 7 * 86400
+
+
+@struct
+class Awaited:
+    """RESTORE_FILE: the machines of the archive that have not returned, and their hosts. They are called `until`."""
+
+    until: int = wire("Until", default=0)
+    names: tuple[str, ...] = wire("Names", default=())
+    hosts: tuple[str, ...] = wire("Hosts", default=())
+    has_followers: bool = wire("Followers", default=False)
+    """Whether any machine has come over from the earlier cluster."""
+
+
+async def restored(
+    options: Options,
+    asked: Enrolled,
+    env: Env,
+    log: Log,
+    key: issuing.Key,
+    *,
+    exchange: Exchange,
+    seeds: Seeds,
+    storage: Callable[[Options], RaftStorage],
+) -> Identity:
+    """Make raft's state from the archive; the identity that completes the restore. Raises ConfigError."""
+    saved, name = await _read(env, asked), options.node_name.lower()
+    if (saved.trust.datacenter, saved.trust.domain) != (options.datacenter, options.domain.strip(".")):
+        raise ConfigError(
+            f"-restore: the archive needs -datacenter={saved.trust.datacenter} -domain={saved.trust.domain}"
+        )
+    if name in saved.machines and saved.machines[name].role != SERVER:
+        raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
+    survivors = await _survivors(saved, exchange, seeds)
+    now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
+    now = now_ms // 1000
+    if now < saved.trust.begins:
+        raise ConfigError("-restore: by this machine's clock the archive's cluster is not founded yet: set the clock")
+    others = {each: node.address for each, node in saved.nodes.items() if each != name}
+    awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))
+    try:
+        env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited))
+        if name in saved.nodes and saved.nodes[name].id:  # or the catalog would hold the name for another node's
+            env.files.write_atomic(f"{options.data_dir}/node-id", saved.nodes[name].id.encode())
+        own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
+        await saved.put_into(storage(options), server_config(options, own_id).raft_server, now_ms)
+    except (OSError, StorageError, DecodeError) as error:
+        reason = reason_of(error) if isinstance(error, OSError) else error
+        raise ConfigError(f"-restore: cannot store the state: {reason}; mend that and start again") from None
+    when = format_time(GoTime(saved.saved_ms // 1000))
+    log.warn("Restoring an archive: later writes, removals and rotations are not in it", saved=when)
+    if survivors:
+        log.warn("Surviving servers may hold later writes, and will set their data aside", servers=" ".join(survivors))
+    if saved.lacks_connect_ca:
+        log.warn("Connect's CA is encrypted in the archive: `snapshot restore -ca-key-file` brings it back")
+    trust = saved.trust_after(name, certificates.fingerprint(public), now)
+    return Identity(
+        name=options.node_name,
+        grant=grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl)),
+        servers=tuple(each.address for each in saved.meta.configuration.servers or ()),
+        restored_from=asked.restore,
+    )
+
+
+async def _read(env: Env, asked: Enrolled) -> SavedCluster:
+    def read() -> SavedCluster:
+        path = asked.backup_key_file
+        keys = decode_keys(env.files.read(path, bytes_max=KEY_FILE_BYTES_MAX)) if path else []
+        return SavedCluster(env.files, asked.restore, keys)
+
+    try:
+        return await env.blocking(read)
+    except OSError as error:
+        raise ConfigError(f"-restore: open {reason_of(error)}: check -restore and -backup-key-file") from None
+    except DecodeError as error:
+        raise ConfigError(f"cannot restore {asked.restore}: {error.reason}") from None
+
+
+async def _survivors(saved: SavedCluster, exchange: Exchange, seeds: Seeds) -> list[str]:
+    """The cluster's servers that answer. Raises ConfigError if they need no restore, or could not follow this one."""
+    servers = saved.meta.configuration.servers or ()
+    answers = await greetings(exchange, seeds, saved.authorities, [each.address for each in servers])
+    found = {server: each for server, each in answers.items() if each.begins == saved.trust.begins}
+    voters = [each.address for each in servers if each.suffrage == Suffrage.VOTER]
+    if any(each.has_leader for each in found.values()) or 2 * sum(each in found for each in voters) > len(voters):
+        raise ConfigError(
+            f"-restore: the archive's cluster has a quorum ({', '.join(found)}): enroll this machine with a join "
+            "token instead; `snapshot restore` replaces the data of a running cluster"
+        )
+    for server, each in found.items():
+        if authorities_in(each.succession[-1:])[0] not in saved.authorities:
+            raise ConfigError(
+                f"-restore: the CA was replaced after this archive, so no machine would return: restore the newest "
+                f"backup of the server at {server}, and then this one with `snapshot restore` if you need its data"
+            )
+    return list(found)
+
+
+def clear_unfinished(files: Files, data_dir: str) -> None:
+    """Remove what a restore has left that did not come to its end. Raises OSError."""
+    if files.exists(f"{data_dir}/{RESTORE_FILE}"):
+        if files.exists(f"{data_dir}/raft"):
+            files.remove_tree(f"{data_dir}/raft")
+        if files.exists(f"{data_dir}/node-id"):
+            files.remove(f"{data_dir}/node-id")
+        files.sync_dir(data_dir)
+        files.remove(f"{data_dir}/{RESTORE_FILE}")
+
+
+def set_aside(files: Files, data_dir: str) -> str:
+    """Begin a surviving server anew by NEXT_FILE; the folder that is its earlier data directory. Raises OSError."""
+    identity = stored_identity(files, data_dir) or Identity()
+    folder = f"{data_dir}/{SET_ASIDE}{identity.grant.trust.generation}"
+    files.make_dirs(folder)
+    for name in (IDENTITY_FILE, KEY_FILE, "node-id"):
+        if files.exists(f"{data_dir}/{name}"):
+            files.write_atomic(f"{folder}/{name}", files.read(f"{data_dir}/{name}"))
+    files.sync_dir(data_dir)
+    if files.exists(f"{data_dir}/raft"):
+        files.rename(f"{data_dir}/raft", f"{folder}/raft")
+    files.sync_dir(folder)
+    files.sync_dir(data_dir)
+    files.rename(f"{data_dir}/{NEXT_FILE}", f"{data_dir}/{IDENTITY_FILE}")
+    files.sync_dir(data_dir)
+    return folder

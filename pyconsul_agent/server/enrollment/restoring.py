@@ -1,0 +1,120 @@
+"""`-init -restore` below the agent: what an archive says of its cluster, the trust after it, and raft's first state."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from pyconsul_agent.env.base import Files
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.fsm import snapshot as stream
+from pyconsul_agent.raft.types import HardState
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.raft.storage import RaftStorage
+from pyconsul_agent.server.enrollment.backup_folder import pieces_of
+from pyconsul_agent.server.enrollment.rows import MACHINES, TRUST
+from pyconsul_agent.server.history.keeping import INDEXES_PER_MS
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.connect_ca import SEALED_ID
+from pyconsul_agent.structs.enrollment import Authority, Machine, Trust
+from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
+from pyconsul_agent.wire import backup
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.snapshot import GZIP_MAGIC, ArchiveReader
+
+GENERATIONS_SKIPPED = 1_000_000
+"""More than the lost cluster has had since the backup."""
+FEED_BYTES = 16 * 1024
+
+
+class SavedCluster:
+    """A backup or a plain snapshot of an enrolled cluster, verified. Blocks; raises OSError and DecodeError."""
+
+    def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
+        self._files = files
+        self._path = path
+        self._keys = keys
+        self.meta = SnapshotMeta()
+        tables = stream.read(self._state())[0].tables
+        if (entry := tables.system_metadata.get(fold(TRUST))) is None:
+            raise DecodeError("its cluster was not founded with -init: run `agent -init`, then `snapshot restore`")
+        self.trust = decode(Trust, parse(entry.value.encode()))
+        rows = (decode(Machine, parse(each.value.encode())) for each in tables.system_metadata.scan(fold(MACHINES)))
+        self.machines = {each.name.lower(): each for each in rows}
+        self.nodes = {name: node for name in self.machines if (node := tables.nodes.get(fold(name))) is not None}
+        """Those of the machines in the catalog; both by names in lower case."""
+        self.lacks_connect_ca = any(row.id == SEALED_ID for row in tables.ca_provider.scan())
+
+    @property
+    def saved_ms(self) -> int:
+        """When its state was stored, since 1970; 0 if it does not say."""
+        text = self.meta.id.rpartition("-")[2]
+        return int(text) if text.isdecimal() and len(text) < 15 else 0
+
+    @property
+    def authorities(self) -> list[str]:
+        """The fingerprints of the CAs that the cluster has had, the newest last."""
+        return authorities_in(self.trust.succession)
+
+    def trust_after(self, name: str, fingerprint: str, now: int) -> Trust:
+        """The trust of the new first server, which takes the place of a server of its name.
+
+        Its CA is new, so no raft message passes between it and the old servers. Machines follow it by the succession.
+        """
+        old, replaced = self.trust, [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
+        signers = (each for each in old.authorities if certificates.fingerprint_of(each) == self.authorities[-1])
+        authority = certificates.make_authority(old.begins, now)
+        succession = (*old.succession, certificates.successor(authority, next(signers, old.authorities[0])))
+        return replace(
+            old,
+            generation=old.generation + GENERATIONS_SKIPPED,
+            restored=old.generation + GENERATIONS_SKIPPED,
+            authorities=(authority,),
+            succession=succession[-certificates.SUCCESSION_MAX :],
+            servers=(*(each for each in old.servers if each not in replaced), fingerprint),
+            removed=(*old.removed, *replaced),
+        )
+
+    async def put_into(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
+        """Make the state that of an empty `storage`, with one voter. Also raises StorageError.
+
+        The log goes on behind any index that the lost cluster can have reached, which watchers may still hold.
+        """
+        index = self.meta.index + INDEXES_PER_MS * max(now_ms - (self.saved_ms or now_ms), 0)
+        meta = SnapshotMeta(
+            index=index, term=self.meta.term, configuration=Configuration(servers=(server,)), configuration_index=1
+        )
+        try:
+            await storage.load()
+            await storage.commit(hard_state=HardState(term=meta.term))
+            await storage.create_snapshot(meta, self._state)
+        finally:
+            await storage.close()
+
+    def _state(self) -> Iterator[bytes]:
+        pieces = pieces_of(self._files, self._path)
+        first = next(pieces, b"")
+        pieces = itertools.chain([first], pieces)
+        if first.startswith(backup.MAGIC):
+            pieces = backup.decrypted(pieces, self._keys)
+        elif not first.startswith(GZIP_MAGIC):
+            raise DecodeError("it is neither a backup nor a snapshot: name a file from a server's folder backups")
+        state: list[bytes] = []
+        reader = ArchiveReader(state.append)
+        parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))
+        for part in itertools.chain(parts, [b""]):
+            try:
+                if part:
+                    reader.feed(part)
+                else:
+                    self.meta = reader.finish()
+            except DecodeError:
+                raise DecodeError(backup.DAMAGED) from None
+            yield from state
+            state.clear()
+
+
+def authorities_in(succession: Sequence[str]) -> list[str]:
+    """The fingerprints of a succession's CAs."""
+    return [certificates.fingerprint_of(Authority(certificate=each)) for each in succession]

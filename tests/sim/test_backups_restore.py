@@ -1,0 +1,175 @@
+"""`agent -init -restore`: a new first server from a backup, to which the surviving machines return."""
+
+import asyncio
+import errno
+import gzip
+import json
+
+import pytest
+
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.wire.backup import encode_keys
+from tests.sim.backup_support import backups, findings
+from tests.sim.enrollment_support import ROUTES, simulate
+
+FLAGS = {"restore": "/archive", "backup_key_file": "/key"}
+OFTEN = {"interval": "10s"}
+
+
+async def saved(site, node):
+    """A backup with the key `saved`, and its key file."""
+    await site.ok("PUT /v1/kv/saved", "1")
+    await asyncio.sleep(11)
+    site.secrets.add(site.read(node, "backup.key").strip())
+    return {"/archive": site.files(node).read(backups(site, node)[-1]), "/key": site.read(node, "backup.key").encode()}
+
+
+def restorer(site, copies, in_place_of=None, **flags):
+    """A machine with these files that is not started: a new one, or one whose disk was lost."""
+    if node := in_place_of:
+        node.host.disk.wipe()
+        node.flags |= flags
+    else:
+        node = site.add(name=flags.pop("node_name", None), **flags)
+    node.init, node.init_flags = True, dict(FLAGS)
+    for path, data in copies.items():
+        site.files(node).write_atomic(path, data)
+    return node
+
+
+async def rotate(site, subject):
+    await site.ok(f"POST {ROUTES}rotation", {"Subject": subject})
+    await site.settled()
+
+
+async def keys(site, node=None):
+    return await site.ok("GET /v1/kv/?keys", at=node)
+
+
+@pytest.mark.parametrize(
+    ("is_moved", "name"),
+    [
+        (False, "n1"),
+        pytest.param(True, "new", marks=pytest.mark.long),
+        pytest.param(True, "n1", marks=pytest.mark.long),
+        pytest.param(False, "new", marks=pytest.mark.long),
+    ],
+)
+def test_clients_and_servers_return_also_those_that_enrolled_after_the_backup(is_moved, name):
+    async def scenario(site):
+        first = await site.found(backup=OFTEN)
+        lost, client = [await site.join(await site.token(role)) for role in ("server", "client")]
+        copies = await saved(site, first)
+        survivor, later = [await site.join(await site.token(role)) for role in ("server", "client")]
+        await asyncio.sleep(15)
+        if not is_moved:
+            await rotate(site, "gossip")
+        await site.ok("PUT /v1/kv/later", "1")
+        last_index = first.raft.last_index
+        first.kill()
+        lost.kill()
+        new = restorer(site, copies, None if is_moved else first, node_name=name)
+        new.start()
+        await asyncio.sleep(45)
+        await site.serving(new, survivor, client, later)
+        assert await keys(site, survivor) == ["saved", "up"]
+        assert new.raft.last_index > last_index
+        assert site.grant(survivor)["Role"] == "server"
+        assert 1 not in survivor.exit_codes
+        assert "before-restore-" in (await findings(site, survivor))["data-set-aside"]
+
+        lost.start()
+        await asyncio.sleep(45)
+        assert await site.voters() == sorted([name, "n2", "n4"])
+        await site.ok("PUT /v1/kv/since", "1")
+        new.kill()
+        await site.serving(client)
+        new.start()
+        await site.serving(new)
+        assert await keys(site) == ["saved", "since", "up"]
+
+    simulate(scenario)
+
+
+def test_a_cluster_with_a_quorum_is_neither_restored_nor_split():
+    async def scenario(site):
+        first, second, third, client = await site.whole(backup=OFTEN)
+        copies = await saved(site, first)
+        await site.ok("PUT /v1/kv/later", "1")
+        first.kill()
+        new = restorer(site, copies)
+        assert "cluster has a quorum (10.0.0.2:8300, 10.0.0.3:8300): enroll" in await site.refusal(new)
+
+        site.world.network.partition([[new.ip], [second.ip, third.ip, client.ip]])
+        new.start()
+        await asyncio.sleep(20)
+        assert new.raft.is_leader
+        site.world.network.heal()
+        await site.cluster.until("the restored server stops", lambda: not new.process.running, 90)
+        assert any("has restored still has a leader" in line for line in site.log)
+        await site.serving(second, third, client)
+        assert "later" in await keys(site, client)
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_an_archive_from_before_a_new_ca_is_refused_by_a_survivor_and_else_the_absent_are_named():
+    async def scenario(site):
+        first = await site.found(backup=OFTEN)
+        second, _ = [await site.join(await site.token(role)) for role in ("server", "client")]
+        copies = await saved(site, first)
+        await rotate(site, "ca")
+        first.kill()
+        await asyncio.sleep(10)
+        new = restorer(site, copies, first)
+        assert "restore the newest backup of the server at 10.0.0.2:8300" in await site.refusal(new)
+        second.kill()
+        new.start()
+        await asyncio.sleep(200)
+        (line,) = [line for line in site.log if "have not returned" in line]
+        assert "n2 n3" in line
+
+    simulate(scenario)
+
+
+def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try():
+    async def scenario(site):
+        first = await site.found(backup=OFTEN)
+        await site.join(await site.token(), name="app")
+        copies = await saved(site, first)
+        plain = await site.snapshot()
+        first.kill()
+        site.cluster.nodes["n2"].kill()
+        node = restorer(site, copies, first)
+        for changed, flags, cause in (
+            ({"/key": encode_keys([bytes(32)])}, {}, "saved with another key"),
+            ({"/key": b"x"}, {}, "key file is damaged"),
+            ({"/archive": copies["/archive"][:-1]}, {}, "cut short or damaged"),
+            ({"/archive": plain[:-9]}, {}, "cut short or damaged"),
+            ({"/archive": gzip.compress(b"foreign" * 99)}, {}, "cut short or damaged"),
+            ({"/archive": b""}, {}, "neither a backup nor a snapshot"),
+            ({}, {"datacenter": "dc2"}, "needs -datacenter=dc1"),
+            ({}, {"node_name": "APP"}, "app is a client in the archive"),
+        ):
+            before = dict(node.flags)
+            assert cause in await site.refusal(restorer(site, copies | changed, node, **flags))
+            node.flags = before
+        for more, cause in (({"backup_key_file": None}, "with -backup-key-file"), ({"restore": "/no"}, "no such file")):
+            node.init_flags = FLAGS | more
+            assert cause in await site.refusal(node)
+        node.init_flags = {"restore": "/archive"}
+        site.files(node).write_atomic("/archive", plain)
+        for name in ("restore.json", "enrollment.json"):
+            node.host.disk.fail("write", errno.ENOSPC, prefix=f"{DATA_DIR}/{name}")
+            assert "no space left" in await site.refusal(node)
+        for step in range(20):
+            node.start()
+            await asyncio.sleep(0.001 * 1.4**step)
+            node.kill(power_loss=True)
+        node.start()
+        await site.serving(node)
+        assert await keys(site) == ["saved", "up"]
+        assert json.loads(site.read(node, "enrollment.json"))["RestoredFrom"] == "/archive"
+
+    simulate(scenario)
