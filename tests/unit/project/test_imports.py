@@ -127,7 +127,7 @@ FOLDERS: dict[str, set[str]] = {
     "server.ca": {"server", "server.endpoints"},
     "server.endpoints": {"server", "server.acl", "server.ca", "server.history", "server.leader"},
     "server.endpoints.acl": {"server", "server.acl", "server.endpoints"},
-    "server.enrollment": {"server", "server.endpoints", "server.endpoints.acl", "server.leader"},
+    "server.enrollment": {"server", "server.endpoints", "server.endpoints.acl", "server.history", "server.leader"},
     "server.history": {"server"},
     "server.leader": {"server", "server.acl", "server.endpoints", "server.endpoints.acl"},
     "sim.checkers": {"sim"},
