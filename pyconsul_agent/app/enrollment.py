@@ -88,7 +88,7 @@ class Enrollment:
         self._lan = lan
         seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, holdings.key)
         reunion = Reunion(holdings, exchange, seeds, lan, env, self._log, data_dir=options.data_dir, fatal=fatal)
-        renewal = Renewal(holdings, exchange, seeds, lan, env, self._log, fatal, reunion.take)
+        renewal = Renewal(holdings, exchange, seeds, lan, env, self._log, reunion.take, fatal)
         self._reunion = reunion
         tasks.start(renewal.keep(), "enrollment's file")
         if self._service is None:

@@ -80,8 +80,8 @@ class Renewal:
         lan: GossipPool,
         env: Env,
         log: Log,
-        removed: Callable[[ConsulError], None],
         take: Callable[[Grant], None],
+        removed: Callable[[ConsulError], None],
     ) -> None:
         self._holdings = holdings
         self._exchange = exchange
