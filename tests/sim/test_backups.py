@@ -88,6 +88,7 @@ def test_a_backup_that_is_read_back_damaged_replaces_none(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_servers_share_a_key_that_only_the_removal_of_one_replaces_and_save_after_each_rotation():
     async def scenario(site):
         first, second, third, _ = await site.whole()

@@ -49,8 +49,8 @@ async def keys(site, node=None):
 @pytest.mark.parametrize(
     ("is_moved", "name"),
     [
-        (False, "n1"),
-        pytest.param(True, "new", marks=pytest.mark.long),
+        (True, "new"),
+        pytest.param(False, "n1", marks=pytest.mark.long),
         pytest.param(True, "n1", marks=pytest.mark.long),
         pytest.param(False, "new", marks=pytest.mark.long),
     ],
