@@ -127,6 +127,15 @@ def test_a_server_without_a_leader_saves_nothing_and_says_that_its_backup_is_ove
     simulate(scenario)
 
 
+def test_backups_go_to_the_folder_that_is_configured():
+    async def scenario(site):
+        node = await site.found(backup={"path": "/mnt/backups"})
+        await asyncio.sleep(6)
+        assert (len(site.files(node).list_dir("/mnt/backups")), backups(site, node)) == (1, [])
+
+    simulate(scenario)
+
+
 def test_an_interval_of_0_switches_backups_off():
     async def scenario(site):
         node = await site.found(backup={"interval": "0s"})
