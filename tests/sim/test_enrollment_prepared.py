@@ -2,13 +2,16 @@
 
 import asyncio
 import os
-import time
 
 from pyconsul_agent.runtime.enrollment.prepared import prepare
 from pyconsul_agent.wire.go import gojson
 from tests.sim.enrollment_support import simulate
 
 SERVERS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+
+
+def now_at(site):
+    return int(site.env.clock.wall_ns() / 1e9 + site.offset_s)
 
 
 def founder(site, prepared, **flags):
@@ -20,7 +23,7 @@ def founder(site, prepared, **flags):
 
 
 async def started_at_once(site):
-    prepared = prepare("dc1", "consul", int(time.time()), 3600, os.urandom)
+    prepared = prepare("dc1", "consul", now_at(site), 3600, os.urandom)
     site.flags = {"retry_join": SERVERS}
     server, client = prepared.tokens
     nodes = [founder(site, prepared), *map(site.add, (server, server, client))]
@@ -58,7 +61,7 @@ def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster()
 
 def test_a_bad_init_file_ends_the_start_with_its_cause_and_blocks_no_later_one():
     async def scenario(site):
-        now = int(time.time())
+        now = now_at(site)
         good = prepare("dc1", "consul", now, 3600, os.urandom)
         node = founder(site, good)
         for content, cause in (
