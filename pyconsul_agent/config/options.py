@@ -29,6 +29,8 @@ DAY_S = 86400.0
 HOUR_S = 3600.0
 IDENTITY_FILE = "enrollment.json"
 """In the data directory of an enrolled agent."""
+SET_ASIDE = "before-restore-"
+"""Begins the name of the folder there with a server's data from before a restore."""
 JOIN_TOKEN_VARIABLE = "PYCONSUL_JOIN_TOKEN"  # noqa: S105  (a name)
 
 
@@ -454,11 +456,23 @@ class EnrollmentOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class BackupOptions:
+    """`backup`: what each server of an enrolled cluster saves."""
+
+    interval: float = duration(HOUR_S)
+    retain: int = integer(24)
+    path: str = text()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Enrolled:
     """An agent that is enrolled, or is about to be: with `join_token`, or without one by founding a cluster."""
 
     role: str
     join_token: str = field(default="", repr=False)
+    init_file: str = ""
+    restore: str = ""
+    backup_key_file: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -570,6 +584,7 @@ class Options:
     tls_prefer_server_cipher_suites: bool = flag(debug="TLSPreferServerCipherSuites")
     auto_encrypt: AutoEncrypt = section(AutoEncrypt())
     enrollment: EnrollmentOptions = section(EnrollmentOptions())
+    backup: BackupOptions = section(BackupOptions())
     enrolled: Enrolled | None = derived(None)
     connect: Connect = section(Connect())
     default_intention_policy: str = text()

@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul_agent.config.build import build, check
 from pyconsul_agent.config.merge import merge
-from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Options
+from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, BackupOptions, Options
 from pyconsul_agent.config.origins import Origins, locating
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
@@ -80,6 +80,9 @@ class Sources:
     environ: Mapping[str, str] = field(default_factory=dict)
     warnings: Sequence[str] = ()
     init: bool = False
+    init_file: str | None = None
+    restore: str | None = None
+    backup_key_file: str | None = None
     join_token: str | None = field(default=None, repr=False)
     join_token_file: str | None = None
 
@@ -110,10 +113,20 @@ def load(sources: Sources, files: Files) -> Options:
         options = build(_merged(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _enrolls(sources, options.data_dir, files):
             options = _as_enrolled(options, parts, sources, files)
+        elif options.backup != BackupOptions():
+            unused = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
+            options = replace(options, warnings=(*options.warnings, unused))
     return replace(options, origins=origins)
 
 
 def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
+    for flag, path, needed, is_given in (
+        ("-init-file", sources.init_file, "-init", sources.init),
+        ("-restore", sources.restore, "-init without -init-file", sources.init and sources.init_file is None),
+        ("-backup-key-file", sources.backup_key_file, "-restore", sources.restore),
+    ):
+        if path is not None and not (is_given and path):
+            raise ConfigError(f"{flag} needs the name of a file, and {needed}")
     if sources.init or sources.join_token is not None or sources.join_token_file is not None:
         return True
     if sources.environ.get(JOIN_TOKEN_VARIABLE) or sources.environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE"):
@@ -127,10 +140,11 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
 
     found = enrolled(
         plain.data_dir, files, sources.environ,
-        init=sources.init, token=sources.join_token, token_file=sources.join_token_file,
+        init=sources.init, token=sources.join_token, token_file=sources.join_token_file, restore=sources.restore,
     )  # fmt: skip
     options = build(merge([defaults(found.role), *parts]), warnings=plain.warnings, dev_mode=plain.dev_mode)
     refuse_conflicts(options, found.role)
+    found = replace(found, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
     return replace(options, enrolled=found)
 
 

@@ -56,6 +56,8 @@ class Trust:
     stage: str = wire("Stage", default="")
     removal: str = wire("Removal", default="")
     """SERVER or CLIENT while the rotation is that of a removal."""
+    restored: int = wire("Restored", default=0)
+    """The generation with which `-init -restore` last began the cluster anew."""
 
 
 @struct
@@ -101,6 +103,10 @@ class Identity:
     servers: tuple[str, ...] = wire("Servers", default=())
     """`host:port` of their server ports."""
     founding: bool = wire("Founding", default=False)
+    join_tokens: tuple[StoredJoinToken, ...] = wire("JoinTokens", default=())
+    """Those of `cluster prepare`, which a founder writes to the state."""
+    restored_from: str = wire("RestoredFrom", default="")
+    """The archive of `-restore`."""
 
 
 # --- calls without a certificate ------------------------------------------------------------------------------------
@@ -112,6 +118,10 @@ class Greeting:
 
     succession: tuple[str, ...] = wire("Succession", default=())
     now: int = wire("Now", default=0)
+    begins: int = wire("Begins", default=0)
+    """That of its trust, which tells two clusters of one `init.secret` apart."""
+    restored: int = wire("Restored", default=0)
+    has_leader: bool = wire("Leader", default=False)
 
 
 @struct
@@ -198,6 +208,7 @@ class Progress:
     stage: str = wire("Stage", default="")
     machines: tuple[MachineProgress, ...] = wire("Machines", default=())
     exposed_tokens: Mapping[str, str] | None = wire("ExposedTokens", default=None)
+    replaces_backup_key: bool = wire("ReplacesBackupKey", default=False)
 
 
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)
