@@ -1,4 +1,4 @@
-"""What README and manual say about a cluster of containers holds word for word, and compose.yml works.
+"""What README and manual say about a cluster of containers holds word for word, and the compose files work.
 
 The indented blocks of a section are given to one shell as a reader pastes them. Containers, networks and volumes of
 their names must not be there before, and are not there afterwards.
@@ -10,16 +10,21 @@ import json
 import re
 import shutil
 import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
 
 from tests.support.processes import ROOT
-from tests.support.waiting import until
+from tests.support.waiting import SLOWNESS, until
 
 pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
 
 SECTIONS = {"readme": ("README.md", "In containers"), "manual": ("docs/containers.md", "A cluster")}
+SECURED = ("README.md", "A secured cluster")
+SECURED_WITHIN_S = 30
 BLOCK_TIMEOUT_S = 180
 PATIENCE_S = 60
 
@@ -46,9 +51,9 @@ def catalog(container: str) -> list[str]:
     return sorted(line.split()[0] for line in listed.splitlines()[1:])
 
 
-def section_holds(file: str, section: str) -> str:
-    """What is wrong with a section's commands, "" if nothing."""
-    script = commands_of(file, section)
+@contextmanager
+def containers_of(script: str) -> Iterator[list[str]]:
+    """The names of the containers that a script starts. They are removed afterwards, with their networks and volumes."""
     loops = re.findall(r"^for name in (.*); do$", script, flags=re.MULTILINE)
     names = re.findall(r"docker run .*--name (\w+)", script) + " ".join(loops).split()
     networks = re.findall(r"^docker network create (\S+)", script, flags=re.MULTILINE)
@@ -56,6 +61,17 @@ def section_holds(file: str, section: str) -> str:
         if found := [name for name in taken if run(["docker", kind, "inspect", name]).returncode == 0]:
             pytest.fail(f"a {kind} of this name is there already: {', '.join(found)}")
     try:
+        yield names
+    finally:
+        run(["docker", "rm", "-f", "-v", *names])
+        run(["docker", "network", "rm", *networks])
+        run(["docker", "volume", "rm", "-f", *names])
+
+
+def section_holds(file: str, section: str) -> str:
+    """What is wrong with a section's commands, "" if nothing."""
+    script = commands_of(file, section)
+    with containers_of(script) as names:
         done = run(["sh", "-e"], script)
         if done.returncode:
             return f"exit code {done.returncode}: {done.stdout.strip()[-600:]}"
@@ -68,15 +84,17 @@ def section_holds(file: str, section: str) -> str:
             return f"the catalog has {nodes}, not {sorted(names)}"
         answer = re.search(r"^\S+\.node\.consul\.\s+\d+\s+IN\s+A\s+[\d.]+$", done.stdout, flags=re.MULTILINE)
         return "" if answer or "dig " not in script else "the DNS has no answer"
-    finally:
-        run(["docker", "rm", "-f", "-v", *names])
-        run(["docker", "network", "rm", *networks])
-        run(["docker", "volume", "rm", "-f", *names])
 
 
-def compose_holds() -> str:
-    """What is wrong with compose.yml, "" if nothing."""
-    compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
+def as_admin(container: str, command: str) -> str:
+    """The output of a command of pyconsul in a server, with its admin.token if it has one."""
+    script = f"CONSUL_HTTP_TOKEN=$(cat /data/admin.token 2>/dev/null) pyconsul {command}"
+    return run(["docker", "exec", container, "sh", "-c", script]).stdout
+
+
+def compose_holds(file: str) -> str:
+    """What is wrong with a compose file, "" if nothing."""
+    compose = [*(["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]), "-f", file]
     try:
         for command in (
             [*compose, "up", "-d"],
@@ -85,9 +103,9 @@ def compose_holds() -> str:
             done = run(command)
             if done.returncode:
                 return f"{' '.join(command)}: {done.stdout.strip()[-600:]}"
-        members = partial(run, ["docker", "exec", "client1", "pyconsul", "members"])
-        is_whole = until(lambda: members().stdout.count(" alive ") == 4, PATIENCE_S)
-        return "" if is_whole else f"members are\n{members().stdout}"
+        members = partial(as_admin, "server1", "members")
+        is_whole = until(lambda: members().count(" alive ") == 4, PATIENCE_S)
+        return "" if is_whole else f"members are\n{members()}"
     finally:
         run([*compose, "down", "-v"])
 
@@ -103,4 +121,34 @@ def test_the_commands_of_a_section_make_a_cluster(name, round_):
 
 @pytest.mark.parametrize("round_", ROUNDS)
 def test_the_compose_file_makes_a_cluster(round_):
-    assert compose_holds() == ""
+    assert compose_holds("compose.yml") == ""
+
+
+@pytest.mark.long
+def test_the_secure_compose_file_makes_a_cluster():
+    assert compose_holds("compose.secure.yml") == ""
+
+
+def holds_on(servers: list[str], value: str) -> bool:
+    """Whether each of these servers has the README's key in its own state."""
+    return all(as_admin(name, "kv get -stale app/color") == f"{value}\n" for name in servers)
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_the_secured_cluster_replicates_a_write_within_thirty_seconds(restarts):
+    script = commands_of(*SECURED)
+    with containers_of(script) as names:
+        servers, began = names[:3], time.monotonic()
+        done = run(["sh", "-e"], script)
+        assert done.returncode == 0, done.stdout
+        assert until(lambda: holds_on(servers, "blue"), PATIENCE_S)
+        print(f"replicated after {(took_s := time.monotonic() - began):.1f} s")
+        assert took_s < SECURED_WITHIN_S * SLOWNESS
+        assert "Permission denied" in run(["docker", "exec", names[3], "pyconsul", "kv", "put", "a", "b"]).stdout
+        if restarts:  # in another order, so that each gets another address
+            run(["docker", "stop", *names])
+            for name in reversed(names):
+                run(["docker", "start", name])
+            assert until(lambda: "Success" in as_admin(servers[0], "kv put app/color green"), PATIENCE_S)
+            assert until(lambda: holds_on(servers, "green"), PATIENCE_S)
+            assert until(lambda: as_admin(servers[0], "members").count(" alive ") == len(names), PATIENCE_S)

@@ -22,10 +22,11 @@ PATIENCE_S = 60.0
 class Terminal:
     """A terminal with the program in it."""
 
-    def __init__(self, net, folder):
+    def __init__(self, net, folder, *flags):
         self.net = net
         self._near, far = pty.openpty()
         command = [sys.executable, "scripts/cluster", "--python", sys.executable, "--net", net, "--data", str(folder)]
+        command += flags
         self.process = subprocess.Popen(command, cwd=ROOT, stdin=far, stdout=far, stderr=far, start_new_session=True)
         os.close(far)
         os.set_blocking(self._near, False)
@@ -96,3 +97,18 @@ def test_closing_the_terminal_ends_the_agents(terminal):
     terminal.process.send_signal(signal.SIGHUP)
     terminal.process.wait(PATIENCE_S)
     assert terminal.agents() == []
+
+
+def test_the_secure_cluster_denies_by_default_and_its_hint_opens_it(tmp_path):
+    terminal = Terminal(own("127.0.184"), tmp_path, "--secure")
+    try:
+        terminal.shows("to log a browser in: ")
+        exported = dict(each.split("=") for each in re.search(r"export (.*)", terminal.text)[1].split())
+        put = [sys.executable, "-m", "pyconsul_agent", "kv", "put", "a", "b"]
+        bare = os.environ | {"CONSUL_HTTP_ADDR": exported["CONSUL_HTTP_ADDR"]}
+        assert "Permission denied" in subprocess.run(put, env=bare, capture_output=True, text=True).stderr
+        subprocess.run(put, env=bare | exported, check=True)
+        terminal.process.send_signal(signal.SIGINT)
+        terminal.shows("server3 has left")
+    finally:
+        terminal.end()

@@ -1,0 +1,59 @@
+# Three servers and a client with TLS, ACLs and gossip encryption: `docker compose -f compose.secure.yml up`. Build the
+# image first: scripts/docker-build. `docker exec server1 cat /data/admin.token` prints a management token.
+# `prepare` makes the secrets once. Each agent gets only its own, and needs it only at its first start.
+x-agent: &agent
+  image: pyconsul
+  restart: unless-stopped
+  stop_grace_period: 15s
+  depends_on:
+    prepare: {condition: service_completed_successfully}
+x-joining: &joining
+  <<: *agent
+  command: [-join-token-file, /secret/token, -retry-join, server1, -retry-join, server2, -retry-join, server3]
+services:
+  prepare:
+    image: pyconsul
+    network_mode: none
+    healthcheck: {disable: true}
+    command:
+      - sh
+      - -ec
+      - |
+        pyconsul cluster prepare -out /founder
+        cp /founder/server.token /servers/token
+        cp /founder/client.token /clients/token
+        chown -R pyconsul /founder /servers /clients
+    volumes: ["founder:/founder", "servers:/servers", "clients:/clients"]
+  server1:
+    <<: *agent
+    hostname: server1
+    container_name: server1
+    command: [-init, -init-file, /secret/init.secret, -retry-join, server2, -retry-join, server3]
+    volumes: ["server1:/data", "founder:/secret:ro"]
+  server2:
+    <<: *joining
+    hostname: server2
+    container_name: server2
+    volumes: ["server2:/data", "servers:/secret:ro"]
+  server3:
+    <<: *joining
+    hostname: server3
+    container_name: server3
+    volumes: ["server3:/data", "servers:/secret:ro"]
+  client1:
+    <<: *joining
+    hostname: client1
+    container_name: client1
+    ports:
+      - "${PUBLISH_ON:-127.0.0.1}:8500:8500"
+      - "${PUBLISH_ON:-127.0.0.1}:8600:53/udp"
+      - "${PUBLISH_ON:-127.0.0.1}:8600:53/tcp"
+    volumes: ["client1:/data", "clients:/secret:ro"]
+volumes:
+  founder:
+  servers:
+  clients:
+  server1:
+  server2:
+  server3:
+  client1:
