@@ -1,12 +1,18 @@
 """Simulated clusters that are founded with `-init` and joined with tokens.
 
-OpenSSL judges certificates by the real clock, so the simulated clocks begin there, and `is_current` judges by them.
+Keys come from the seed, and server ports judge the dates of certificates by their machine's clock.
 """
 
 import asyncio
 import json
-import time
+from contextlib import contextmanager
+from unittest.mock import patch
 
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from pyconsul_agent.app.enrollment import Enrollment
+from pyconsul_agent.env import issuing, tls
 from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
@@ -15,6 +21,8 @@ from tests.support.acl_cluster import API, ACLCluster
 
 ROUTES = "/v1/operator/enrollment/"
 YEAR_S = 365 * 86400
+NO_CHECK_TIME = 0x200000
+"""OpenSSL's flag that leaves dates unchecked."""
 
 
 class Site(ACLCluster):
@@ -22,7 +30,7 @@ class Site(ACLCluster):
 
     def __init__(self, world):
         super().__init__(world)
-        self.offset_s = time.time() - self.env.clock.wall_ns() / 1e9
+        self.offset_s = 0
         self.flags = {}
         self.secrets = set()
 
@@ -88,6 +96,11 @@ class Site(ACLCluster):
         return status == 200 and '"passing"' in text and "lan_ipv4" in listed[1]
 
     @property
+    def now(self):
+        """Seconds since 1970 on the machines whose clock is right."""
+        return int(self.env.clock.wall_ns() / 1e9 + self.offset_s)
+
+    @property
     def admin(self):
         secret = self.read(self.cluster.leader, "admin.token").strip()
         self.secrets.add(secret)
@@ -139,6 +152,50 @@ class Site(ACLCluster):
             node.host.wall_offset_s += seconds
 
 
+@contextmanager
+def drawn_keys(world):
+    """Keys and serial numbers come from the seed: fingerprints decide the order of rows."""
+    draw = world.draw("keys")
+
+    def make_key(kind="ec", bits=256):
+        return ec.derive_private_key(draw.getrandbits(bits - 1) + 1, issuing.CURVES[bits])
+
+    with (
+        patch.object(issuing, "make_key", make_key),
+        patch.object(x509, "random_serial_number", lambda: draw.getrandbits(150) + 1),
+    ):
+        yield
+
+
+@contextmanager
+def simulated_dates():
+    """OpenSSL knows only the real clock, so its check of dates is made after the handshake."""
+    verify_as_go, init = tls.verify_as_go, Enrollment.__init__
+
+    def at_any_date(context):
+        verify_as_go(context)
+        context.verify_flags |= NO_CHECK_TIME
+
+    def judging(self, options, env, log, tokens, agent_tls, *more, **named):
+        init(self, options, env, log, tokens, agent_tls, *more, **named)
+        accepts = agent_tls.accepts
+
+        def in_time(writer):
+            peer = x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+            trusted = map(x509.load_der_x509_certificate, agent_tls.now.rpc_material.authorities)
+            chain, now = [peer, *(ca for ca in trusted if ca.subject == peer.issuer)], env.clock.wall_ns() / 1e9
+            spans = [(each.not_valid_before_utc.timestamp(), each.not_valid_after_utc.timestamp()) for each in chain]
+            if all(begins <= now <= ends for begins, ends in spans):
+                return accepts(writer)
+            log.error("a certificate has expired or is not valid yet")
+            return False
+
+        agent_tls.accepts = in_time
+
+    with patch.object(tls, "verify_as_go", at_any_date), patch.object(Enrollment, "__init__", judging):
+        yield
+
+
 def simulate(scenario, seed=1):
     """Run `scenario(Site)` in virtual time. No agent may log a defect or a secret."""
 
@@ -149,5 +206,5 @@ def simulate(scenario, seed=1):
         unwanted = (*site.secrets, "PRIVATE KEY", "handler failed", "duty failed")
         assert [line for line in site.log if any(each in line for each in unwanted)] == []
 
-    with World(seed=seed) as world:
+    with World(seed=seed) as world, drawn_keys(world), simulated_dates():
         world.run(whole(Site(world)))

@@ -56,17 +56,13 @@ def test_a_cluster_returns_after_years_switched_off(years):
     simulate(scenario)
 
 
-def test_a_client_returns_with_a_certificate_that_openssl_finds_expired():
+def test_a_client_returns_with_an_expired_certificate():
     async def scenario(site):
-        site.jump(-YEAR_S)
-        server = await site.found()
-        client = site.add(await site.token())
-        client.start()
-        await asyncio.sleep(10)
-        assert any("expired" in line for line in site.log)
-        await site.cluster.stop()
+        await site.found()
+        client = await site.join(await site.token())
+        client.kill()
         site.jump(YEAR_S)
-        server.start()
+        await asyncio.sleep(1)
         client.start()
         await site.serving(client)
 
