@@ -218,6 +218,16 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
     simulate(scenario)
 
 
+def test_the_removal_of_the_leader_is_answered_though_the_answer_passes_through_it():
+    async def scenario(site):
+        leader, second, *_ = await site.whole()
+        assert site.cluster.leader is leader
+        site.world.network.set_link(leader.host, second.host, latency_s=0.15, latency_s_max=0.2)
+        assert (await remove(site, leader.name, at=second))["Stage"]
+
+    simulate(scenario)
+
+
 def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
     async def scenario(site):
         _, _, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Delegate
+from pyconsul_agent.errors import Disconnected
 from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
@@ -15,6 +17,7 @@ from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.methods import Method
 
 PREFIX = "/v1/operator/enrollment/"
+REMOVAL_REPEATS_MAX = 3
 
 
 class EnrollmentEndpoints:
@@ -41,6 +44,10 @@ class EnrollmentEndpoints:
         asked = _body(request)
         if asked.subject.lower() == self._defaults.node_name.lower():
             raise bad_request("an agent cannot follow its own removal: ask that of another machine")
+        # The answer may be on its way through the server that is cut off. Asked again, the leader tells the progress.
+        for _ in range(REMOVAL_REPEATS_MAX):
+            with suppress(Disconnected):
+                return await self._answer(request, enrollment.REMOVE, asked)
         return await self._answer(request, enrollment.REMOVE, asked)
 
     async def rotate(self, request: Request) -> Response:
