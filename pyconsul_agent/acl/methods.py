@@ -149,6 +149,7 @@ METHODS: Mapping[str, Access] = {
     "Coordinate.Update": needs("node:write", on="node"),
     "DiscoveryChain.Get": needs("service:read", on="name"),
     "Enrollment.Admit": ANYONE.judged("the secret of a join token"),
+    "Enrollment.Issue": needs("acl:write"),
     "Enrollment.Progress": needs("acl:write"),
     "Enrollment.Remove": needs("acl:write"),
     "Enrollment.Rotate": needs("acl:write"),

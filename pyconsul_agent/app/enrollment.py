@@ -47,7 +47,7 @@ class Enrollment:
         self._show = show
         self._lifetime_s = int(options.enrollment.certificate_ttl)
         self._peers = Peers(trust)
-        tls.accepts = self._peers.admit
+        tls.accepts, tls.accepts_user = self._peers.admit, self._peers.admit_user
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"

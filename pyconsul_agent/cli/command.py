@@ -128,6 +128,8 @@ class Command:
     run: Callable[[Context, Sequence[str]], int]
     flags: tuple[Flag, ...] = ()
     groups: str = ""
+    flags_follow: bool = False
+    """Whether flags may also stand behind its one argument."""
 
     def all_flags(self) -> tuple[Flag, ...]:
         """Own flags and shared ones."""

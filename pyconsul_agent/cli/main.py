@@ -89,6 +89,7 @@ COMMANDS: dict[str, Entry] = {
     "catalog nodes": Entry("Lists all nodes in the given datacenter", "catalog:NODES"),
     "catalog services": Entry("Lists all registered services in a datacenter", "catalog:SERVICES"),
     "cluster": Entry("Manages an enrolled cluster", group_usage=_SUB, help="For a cluster founded with `agent -init`."),
+    "cluster credentials": Entry("Writes files for what cannot enroll", "cluster_credentials:CREDENTIALS"),
     "cluster remove": Entry("Removes a machine and replaces what it knew", "cluster:REMOVE"),
     "cluster rotate": Entry("Replaces a secret of the cluster", group_usage=_SUB, help="No request fails meanwhile."),
     "cluster rotate ca": Entry("Replaces the agents' certificate authority", "cluster:ROTATE_CA"),
@@ -339,6 +340,9 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     flags = command.all_flags()
     try:
         context.given, rest = parse(flags, arguments)
+        if command.flags_follow and rest:
+            later, rest[1:] = parse(flags, rest[1:])
+            context.given = {**context.given, **later}
     except HelpAsked:
         context.out.write(context.usage)
         return 0

@@ -51,7 +51,8 @@ def settled(options: Options) -> Options:
         if not (rpc.cert_file and rpc.key_file):
             raise ConfigError("auto_encrypt.allow_tls needs cert_file and key_file: agents ask over TLS")
         options = replace(options, connect=replace(options.connect, enabled=True))
-    for port in (https,) if options.enrolled else (rpc, https):
+    with_own_files = (https,) if https.cert_file else ()  # the other ports get their CA by enrollment
+    for port in with_own_files if options.enrolled else (rpc, https):
         _judge_authorities(port)
     tls = TLS(
         defaults=_judged(defaults),

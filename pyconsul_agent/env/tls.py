@@ -19,7 +19,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.records import dataclass
 
 if TYPE_CHECKING:
-    from asyncio import StreamWriter
+    from asyncio import StreamWriter, WriteTransport
 
     from pyconsul_agent.env.base import Files
 
@@ -203,6 +203,8 @@ class AgentTLS:
         self.now = contexts or Contexts()
         self.accepts: Callable[[StreamWriter], bool] = lambda writer: True
         """Judges the peer of each connection to or from a server port, after the handshake."""
+        self.accepts_user: Callable[[WriteTransport], bool] = lambda transport: True
+        """The same for HTTPS."""
         self._domain = domain.strip(".")
         self._roots: Callable[[], list[str]] = list
         self._admitting: tuple[Material, ssl.SSLContext | None] | None = None

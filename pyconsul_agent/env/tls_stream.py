@@ -148,6 +148,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._flush()
         self._open = True
         self._end_handshake(None)
+        self._open = self._open and not self._closing  # whoever heard of the handshake's end may have refused the peer
         if self._open:
             self._above.connection_made(self)
             self._read()

@@ -123,7 +123,7 @@ class ServerNode(ServerDelegate):
         def diverging() -> tuple[str, ...]:
             return divergence(core.datacenters.servers_in(config.datacenter), core.store, config.presented)
 
-        self.observer = ServerObserver(core, lambda: autopilot.standings, diverging)
+        self.observer = ServerObserver(core, lambda: autopilot.standings, diverging, self._enrolling)
         super().__init__(
             core,
             dispatcher,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.standing import Standing
+from pyconsul_agent.server.seams import Enrolling
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.state.table import fold
@@ -25,8 +26,13 @@ class ServerObserver:
     """`standings` is autopilot's last judgment."""
 
     def __init__(
-        self, core: Core, standings: Callable[[], Mapping[str, Standing]], divergence: Callable[[], tuple[str, ...]]
+        self,
+        core: Core,
+        standings: Callable[[], Mapping[str, Standing]],
+        divergence: Callable[[], tuple[str, ...]],
+        enrolling: Enrolling | None = None,
     ) -> None:
+        self._enrolling = enrolling
         self._core = core
         self._standings = standings
         self._divergence = divergence
@@ -63,7 +69,8 @@ class ServerObserver:
         self._scan_due = now + SCAN_INTERVAL_S
         self._diverging = self._divergence()
         if index != self._scanned_index:
-            self._lifetimes = tuple(_connect_lifetimes(core.store))
+            issued = self._enrolling.lifetimes() if self._enrolling else ()
+            self._lifetimes = (*_connect_lifetimes(core.store), *issued)
             self._unattended = await paced(unattended(core.store))
             self._scanned_index = index
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -12,6 +12,7 @@ from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.structs.raft import Configuration
 
 RequestT = TypeVar("RequestT")
@@ -145,6 +146,9 @@ class Enrolling(Protocol):
 
     def is_leaving(self, name: str) -> bool:
         """Whether the removal of this machine is under way."""
+
+    def lifetimes(self) -> Iterable[Lifetime]:
+        """Those of the credentials that it has issued."""
 
     async def establish(self) -> None:
         """What a new leader writes before it answers."""

@@ -13,6 +13,12 @@ from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.structs.requests import WriteRequest
 
 SERVER, CLIENT = "server", "client"
+CONSUL, HTTPS = "consul", "https"
+"""The roles of those who hold credentials: a Consul client agent, and a remote user."""
+AUDIENCE = "pyconsul://server/"
+"""With a fingerprint, the URI in a request that says which server it is for."""
+CREDENTIALS_AUDIENCE = "credentials"
+"""In place of a server's fingerprint, in the certificate requests of `cluster credentials`."""
 SHUT, SPREAD, SWITCH, DROP = "shut", "spread", "switch", "drop"
 """The stages of a rotation, in their order."""
 NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
@@ -66,6 +72,9 @@ class Machine:
     role: str = wire("Role", default="")
     fingerprint: str = wire("Fingerprint", default="")
     join_token: str = wire("JoinToken", default="")
+    ends: int = wire("Ends", default=0, json_omit=True)
+    holds: str = wire("Holds", default="", json_omit=True)
+    """Only of credentials: when their files end, and a digest of the cluster's secrets in them."""
 
 
 @struct
@@ -159,6 +168,23 @@ class OperatorRequest(WriteRequest):
     subject: str = wire("Subject", default="")
     ttl_s: int = wire("TTL", default=0)
     uses: int = wire("Uses", default=0)
+    role: str = wire("Role", default="")
+    csr: str = wire("CSR", default="")
+
+
+@struct
+class Credentials:
+    """The content of the files of `cluster credentials`. The gossip key, in base64, and tokens are for agents."""
+
+    datacenter: str = wire("Datacenter", default="")
+    domain: str = wire("Domain", default="")
+    authority: str = wire("Authority", default="")
+    certificate: str = wire("Certificate", default="")
+    ends: int = wire("Ends", default=0)
+    servers: tuple[str, ...] = wire("Servers", default=())
+    gossip_key: str = wire("GossipKey", default="", secret=True)
+    agent_token: str = wire("AgentToken", default="", secret=True)
+    dns_token: str = wire("DNSToken", default="", secret=True)
 
 
 @struct
@@ -182,12 +208,13 @@ class JoinTokens:
 
 @struct
 class MachineProgress:
-    """`is_current`: it has stored the newest generation."""
+    """`is_current`: it has stored the newest generation. Credentials have `ends`, and are current until then."""
 
     name: str = wire("Name", default="")
     role: str = wire("Role", default="")
     is_alive: bool = wire("Alive", default=False)
     is_current: bool = wire("Current", default=False)
+    ends: int = wire("Ends", default=0, json_omit=True)
 
 
 @struct
@@ -203,6 +230,7 @@ class Progress:
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)
 REMOVE = Method("Enrollment.Remove", OperatorRequest, Progress, write=True)
 ROTATE = Method("Enrollment.Rotate", OperatorRequest, Progress, write=True)
+ISSUE = Method("Enrollment.Issue", OperatorRequest, Credentials, write=True)
 ADMIT = Method("Enrollment.Admit", AdmitRequest, GrantReply, write=True)
 TOKEN_CREATE = Method("Enrollment.TokenCreate", OperatorRequest, JoinTokenInfo, write=True)
 TOKEN_LIST = Method("Enrollment.TokenList", OperatorRequest, JoinTokens)

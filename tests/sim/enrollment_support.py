@@ -14,9 +14,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from pyconsul_agent.app.enrollment import Enrollment
 from pyconsul_agent.env import issuing, tls
 from pyconsul_agent.env.certificates import read_certificate
+from pyconsul_agent.env.pem import certificates as der_of
+from pyconsul_agent.env.tls import AgentTLS, Issued, TLSSettings, load_contexts
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
+from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.acl_cluster import API, ACLCluster
 
 ROUTES = "/v1/operator/enrollment/"
@@ -150,6 +154,38 @@ class Site(ACLCluster):
         self.offset_s += seconds
         for node in self.cluster.nodes.values():
             node.host.wall_offset_s += seconds
+
+
+def secrets(site, node):
+    trust = site.grant(node)["Trust"]
+    return {"gossip": trust["GossipKeys"], "ca": [each["Certificate"] for each in trust["Authorities"]]}
+
+
+async def rotate(site, subject):
+    await site.ok(f"POST {ROUTES}rotation", {"Subject": subject})
+
+
+async def remove(site, name, at=None):
+    return await site.ok(f"DELETE {ROUTES}machines", {"Subject": name}, at=at)
+
+
+async def connect(site, server, trust, certificate, key, protocol=FirstByte.CONSUL):
+    """The streams of a connection to a server port with this certificate."""
+    authorities = der_of("".join(each.certificate for each in trust.authorities))
+    issued = Issued(der_of(certificate), key, authorities, True)
+    contexts = load_contexts(site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued=issued)
+    dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
+    return await dialer.open(protocol, server.ip, 8300)
+
+
+async def is_cut(streams):
+    try:
+        async with asyncio.timeout(1):
+            return await streams[0].read() == b""
+    except TimeoutError:
+        return False
+    except OSError:
+        return True
 
 
 @contextmanager

@@ -1,7 +1,6 @@
 """Rotations fail no request and strand nobody; a removed machine stays out, whatever it holds."""
 
 import asyncio
-import contextlib
 from dataclasses import replace
 
 import pytest
@@ -9,49 +8,11 @@ import pytest
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.pem import certificates as der_of
-from pyconsul_agent.env.tls import AgentTLS, Issued, TLSSettings, load_contexts
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
-from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.enrollment import Authority, Trust
-from pyconsul_agent.wire.netrpc import FirstByte
-from tests.sim.enrollment_support import ROUTES, YEAR_S, simulate
-
-SEEDS = (1, 2)
-
-
-def secrets(site, node):
-    trust = site.grant(node)["Trust"]
-    return {"gossip": trust["GossipKeys"], "ca": [each["Certificate"] for each in trust["Authorities"]]}
-
-
-async def rotate(site, subject):
-    await site.ok(f"POST {ROUTES}rotation", {"Subject": subject})
-
-
-async def remove(site, name, at=None):
-    return await site.ok(f"DELETE {ROUTES}machines", {"Subject": name}, at=at)
-
-
-async def connect(site, server, trust, certificate, key):
-    """The reader of a connection to a server port with this certificate."""
-    authorities = der_of("".join(each.certificate for each in trust.authorities))
-    issued = Issued(der_of(certificate), key, authorities, True)
-    contexts = load_contexts(site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued=issued)
-    dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
-    return await dialer.open(FirstByte.CONSUL, server.ip, 8300)
-
-
-async def is_cut(streams):
-    try:
-        async with asyncio.timeout(1):
-            return await streams[0].read() == b""
-    except TimeoutError:
-        return False
-    except OSError:
-        return True
+from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, secrets, simulate
 
 
 @pytest.fixture
@@ -268,36 +229,3 @@ def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
     known = [certificates.fingerprint_of(authority)]
     assert certificates.is_vouched_for(der_of(own)[0], [authority.certificate], known)
     assert not certificates.is_vouched_for(forged, [authority.certificate, own], known)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_after_crashes_cuts_and_years_amid_rotations_all_return_but_the_removed(seed, stubborn):
-    async def scenario(site):
-        nodes = await site.whole(enrollment={"certificate_ttl": "30s"}, autopilot={"cleanup_dead_servers": False})
-        removed, draw = await site.join(await site.token()), site.world.random
-        await remove(site, removed.name)
-        for _ in range(10):
-            node = draw.choice(nodes)
-            if site.cluster.leader:
-                with contextlib.suppress(NoAnswer):  # a leader that is cut off
-                    await site.said(f"POST {ROUTES}rotation", {"Subject": draw.choice(["ca", "gossip"])})
-            await asyncio.sleep(draw.uniform(0, 1.5))
-            match draw.choice(["crash", "cut", "years", "heal"]):
-                case "crash":
-                    node.kill(power_loss=True)
-                case "cut":
-                    site.cluster.isolate(node)
-                case "years":
-                    site.jump(2 * YEAR_S)
-                case "heal":
-                    site.cluster.heal()
-            await asyncio.sleep(draw.uniform(0, 12))
-        site.cluster.heal()
-        await asyncio.sleep(60)
-        await site.settled(200)
-        await site.serving(*nodes)
-        assert all(site.is_current(node) for node in nodes)
-        assert len({tuple(secrets(site, node)["gossip"]) for node in nodes}) == 1
-        assert all(node.statuses().get(removed.name) != "alive" for node in nodes)
-
-    simulate(scenario, seed)

@@ -26,6 +26,10 @@ class Kind:
 _NEW_CERTIFICATE = Kind("Give the agent a new certificate and reload it.")
 _NEW_CA = Kind("Make a new CA, give every agent its file and a certificate of it, and reload them.")
 _ROTATE = Kind("Rotate the CA with `connect ca set-config`, or repair the provider that renews its intermediate.")
+_NEW_CREDENTIALS = Kind(
+    "Give its holder new files from `cluster credentials -renew`, or run `cluster remove` for it.",
+    public="Files of `cluster credentials` have ended, or will soon; `cluster credentials -list` names them.",
+)
 _CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate is valid.")
 
 KINDS: Mapping[str, Kind] = {
@@ -69,6 +73,7 @@ KINDS: Mapping[str, Kind] = {
     "connect-ca-missing": Kind("Read the leader's log, and repair the CA's provider.", HOLD_S),
     "connect-ca-expired": _ROTATE,
     "connect-ca-not-yet-valid": _CHECK_CLOCK,
+    "credentials-expired": _NEW_CREDENTIALS,
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(
@@ -83,6 +88,7 @@ KINDS: Mapping[str, Kind] = {
     "ca-expiring": _NEW_CA,
     "certificate-expiring": _NEW_CERTIFICATE,
     "connect-ca-expiring": _ROTATE,
+    "credentials-expiring": _NEW_CREDENTIALS,
     "agent-failed": Kind("Start that agent, or remove it with `force-leave`."),
     "agent-silent": Kind("Run `troubleshoot` on that machine, and check that port 8301 is open for UDP."),
     "agent-unobserved": Kind("Read that agent's log, or upgrade it to this release."),

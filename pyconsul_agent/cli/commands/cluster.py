@@ -40,7 +40,7 @@ DATA_DIR = Flag(
 )
 
 
-def _ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
+def ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
     """The JSON of the answer. Raises APIError."""
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
@@ -65,14 +65,14 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("-list, -revoke and the flags of a new token exclude each other")
     with failing("Error", APIError):
         if context.on("list"):
-            context.say(_table(_ask(context, "GET", "tokens")["Tokens"]))
+            context.say(_table(ask(context, "GET", "tokens")["Tokens"]))
         elif "revoke" in context.given:
-            revoked = _ask(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
+            revoked = ask(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
             context.say(f"Revoked {revoked['ID']}. Machines that enrolled with it stay members: {revoked['Uses']}")
         else:
             role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
             wanted = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
-            context.say(_ask(context, "POST", "tokens", wanted)["Token"])
+            context.say(ask(context, "POST", "tokens", wanted)["Token"])
     return 0
 
 
@@ -86,12 +86,23 @@ def _id_of(text: str) -> str:
         raise Failure(f"-revoke takes an ID of -list or a join token; as a token, {error.reason}") from None
 
 
+def utc(unix_seconds: int) -> str:
+    """A time in the form of RFC 3339."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_seconds))
+
+
+def state_of_files(holder: Mapping[str, Any]) -> str:
+    """What an operator must know of a holder of credentials."""
+    if holder["Current"]:
+        return f"its files are good until {utc(holder['Ends'])}"
+    return "its files have ended, it is cut off until it gets new ones from `cluster credentials -renew`"
+
+
 def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
     rows = [["ID", "Role", "Expires", "Uses"]]
     for each in tokens:
-        ends = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(each["Ends"]))
         most = f" of {each['UsesMax']}" if each["UsesMax"] else ""
-        rows.append([each["ID"], each["Role"], ends, f"{each['Uses']}{most}"])
+        rows.append([each["ID"], each["Role"], utc(each["Ends"]), f"{each['Uses']}{most}"])
     return columnize(rows)
 
 
@@ -113,19 +124,19 @@ def _begin_removal(context: Context, name: str) -> Any:
     """Asked again after a failure: the answer may have been on its way through the server that is cut off."""
     for _ in range(REMOVAL_REPEATS_MAX):
         try:
-            return _ask(context, "DELETE", "machines", {"Subject": name})
+            return ask(context, "DELETE", "machines", {"Subject": name})
         except APIError as error:
             if error.status not in (403, 500):  # 403: the removal is replacing admin.token
                 raise
         time.sleep(POLL_S)
-    return _ask(context, "DELETE", "machines", {"Subject": name})
+    return ask(context, "DELETE", "machines", {"Subject": name})
 
 
 def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
     """Begin a rotation, or find it under way, and follow it."""
     at_most(arguments, 0)
     with failing("Error", APIError):
-        begun = _ask(context, "POST", "rotation", {"Subject": subject})
+        begun = ask(context, "POST", "rotation", {"Subject": subject})
     _follow(context, begun)
     context.say(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
     return 0
@@ -134,24 +145,28 @@ def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
 def _follow(context: Context, progress: Any) -> None:
     """Show each stage and the machines that reach it, until there is none. Raises Failure."""
     generation, shown = 0, set[str]()
+    if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
+        context.say(f"These follow no rotation, and need new files from `cluster credentials`: {', '.join(ended)}")
     while progress["Stage"]:
         if progress["Generation"] != generation:
             generation, shown = progress["Generation"], set()
             context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
-        for name in (each["Name"] for each in progress["Machines"] if each["Current"] and each["Name"] not in shown):
+        current = (each["Name"] for each in progress["Machines"] if each["Current"] and not each.get("Ends"))
+        for name in (each for each in current if each not in shown):
             shown.add(name)
             context.say(f"    {name}")
         context.out.flush()
         progress = _next_progress(context)
     for each in progress["Machines"]:
-        context.say(f"{each['Name']}: {'up' if each['Alive'] else 'away, it catches up when it returns'}")
+        state = "up" if each["Alive"] else "away, it catches up when it returns"
+        context.say(f"{each['Name']}: {state_of_files(each) if each.get('Ends') else state}")
 
 
 def _next_progress(context: Context) -> Any:
     for _ in range(FAILED_POLLS_MAX):
         time.sleep(POLL_S)
         try:
-            return _ask(context, "GET", "machines")
+            return ask(context, "GET", "machines")
         except APIError as error:
             cause = str(error)
     raise Failure(f"The servers go on, but their progress cannot be read: {cause}")
@@ -165,6 +180,7 @@ REMOVE = Command(
     run_remove,
     (DATA_DIR,),
     groups="C",
+    flags_follow=True,
 )
 ROTATE_CA = Command(
     "consul cluster rotate ca [options]",

@@ -43,8 +43,8 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
         )
     except (Refused, ValueError) as error:
         return context.complain(str(error))
-    _save(context, certificate, pem, 0o644)
-    _save(context, key, key_pem, 0o600)
+    save_new(context, certificate, pem, 0o644)
+    save_new(context, key, key_pem, 0o600)
     return 0
 
 
@@ -82,8 +82,8 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
         )  # fmt: skip
     except (Refused, ValueError) as error:
         return context.complain(str(error))
-    _save(context, certificate, pem, 0o644)
-    _save(context, key, key_pem, 0o600)
+    save_new(context, certificate, pem, 0o644)
+    save_new(context, key, key_pem, 0o600)
     return 0
 
 
@@ -98,7 +98,7 @@ def _free_names(prefix: str) -> tuple[str, str]:
 # --- both ----------------------------------------------------------------------------------------------------------
 
 
-def _save(context: Context, name: str, data: bytes, mode: int) -> None:
+def save_new(context: Context, name: str, data: bytes, mode: int) -> None:
     """A new file: what is there already is never overwritten, and a key is at no time readable by others."""
     with opening(), naming(name), os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)

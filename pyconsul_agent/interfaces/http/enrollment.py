@@ -30,10 +30,15 @@ class EnrollmentEndpoints:
     def routes(self) -> list[Route]:
         access = by_servers("acl:write")
         return [
+            Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
             Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
             Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
             Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
         ]
+
+    async def issue(self, request: Request) -> Response:
+        """On an enrolled agent: credentials for the name `Subject`, with `Role`, `CSR` and `TTL` in seconds."""
+        return await self._answer(request, enrollment.ISSUE, _body(request))
 
     async def machines(self, request: Request) -> Response:
         """On an enrolled agent: the machines, and how far a rotation is."""

@@ -14,14 +14,12 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.structs.enrollment import Authority, Trust
+from pyconsul_agent.structs.enrollment import AUDIENCE, Authority, Trust
 
 YEAR_S = 365 * 86400
 AUTHORITY_LIFE_S = 5 * YEAR_S
 SUCCESSION_MAX = 64
 """A machine may miss one CA less than this."""
-AUDIENCE = "pyconsul://server/"
-"""With a fingerprint, the URI in a request that says which server it is for."""
 
 
 def fingerprint(key: PublicKey) -> str:

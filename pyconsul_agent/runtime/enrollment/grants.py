@@ -72,6 +72,7 @@ def _for_clients(trust: Trust) -> Trust:
         authorities=tuple(Authority(certificate=each.certificate) for each in trust.authorities),
         gossip_keys=trust.gossip_keys,
         servers=trust.servers,
+        removed=trust.removed,
         stage=trust.stage,
         removal=trust.removal,
     )

@@ -90,6 +90,8 @@ class Admission(Family):
         if request.name.lower() in map(str.lower, trust.leaving):
             raise RPCError(f"the removal of the earlier {request.name} has not ended yet")
         holder = self._rows.machine(request.name)
+        if holder is not None and holder.ends and holder.fingerprint == request.fingerprint:
+            return GrantReply(refusal="this key is of `cluster credentials`: enroll with an empty data directory")
         if holder is not None and (holder.name, holder.fingerprint) == (request.name, request.fingerprint):
             return GrantReply()
         if not request.secret:

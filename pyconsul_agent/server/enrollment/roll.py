@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.server.enrollment.rows import Row, Rows
+from pyconsul_agent.server.enrollment.stages import secrets_digest
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.structs.enrollment import SERVER, SHUT, Machine, Trust
@@ -61,7 +62,15 @@ class Roll:
             await self.publish(replace(trust, servers=(*trust.servers, *new)))
         else:
             await self._tokens.make_true(trust, machines)
+        await self._end_outdated(trust, machines)
         self._completed = rows.version
+
+    async def _end_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
+        """Credentials end when the replacement of a secret in them begins."""
+        now = self._holdings.now
+        for each in machines:
+            if each.ends > now and each.holds != secrets_digest(trust, each.role):
+                await self._rows.put(replace(each, ends=now))
 
     def _of_removed(self, trust: Trust) -> list[Row]:
         """Join tokens first, since a machine's row says which one it came with. A server may have seen them all."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
-from pyconsul_agent.runtime.enrollment.certificates import YEAR_S, end_of
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
@@ -31,7 +30,6 @@ from pyconsul_agent.structs.raft import Suffrage
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for living machines; those that miss it return by themselves."""
 FORGOTTEN_LOOK_S = 0.2
-AUTHORITY_LEFT_S_MIN = 2 * YEAR_S
 
 
 class Rotation(Family):
@@ -48,7 +46,7 @@ class Rotation(Family):
         self._roll = roll
         self._holdings = holdings
         self._seen = (0, 0, 0.0, 0)
-        """Term and generation, since when they last, and when the CA ends."""
+        """Term and generation, since when they last, and when the CA is to be replaced."""
 
     @serves(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
@@ -87,13 +85,14 @@ class Rotation(Family):
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
-            self._seen = self._raft.term, trust.generation, now, end_of(trust.authorities[0].certificate)
-        since, ca_ends = self._seen[2:]
+            self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
+        since, due = self._seen[2:]
         if trust.stage:
             is_late = now - since > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
-            if not is_late and any(each.is_alive and not each.is_current for each in self._progress().machines):
+            following = (each for each in self._progress().machines if each.is_alive and not each.ends)
+            if not is_late and not all(each.is_current for each in following):
                 return
-        elif ca_ends - self._holdings.now > AUTHORITY_LEFT_S_MIN:
+        elif self._holdings.now < due:
             return
         if trust.stage == DROP:  # only now a removed machine cannot contradict
             for name in trust.leaving:
@@ -145,6 +144,11 @@ class Rotation(Family):
         member = self._lan.member(name)
         return member is not None and member.status is MemberStatus.ALIVE
 
+    def _is_current(self, machine: Machine, trust: Trust) -> bool:
+        if machine.ends:
+            return machine.ends > self._holdings.now and machine.holds == stages.secrets_digest(trust, machine.role)
+        return generation_of(self._lan.member(machine.name)) >= trust.generation
+
     def _progress(self, *, with_tokens: bool = False) -> Progress:
         trust = self._rows.trust()
         machines = tuple(
@@ -152,7 +156,8 @@ class Rotation(Family):
                 name=each.name,
                 role=each.role,
                 is_alive=self._is_alive(each.name),
-                is_current=generation_of(self._lan.member(each.name)) >= trust.generation,
+                is_current=self._is_current(each, trust),
+                ends=each.ends,
             )
             for each in self._rows.machines()
         )

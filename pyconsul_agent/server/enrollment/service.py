@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError, reason_of
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
 from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
+from pyconsul_agent.server.enrollment.credentials import Issuer
 from pyconsul_agent.server.enrollment.granting import Granting
 from pyconsul_agent.server.enrollment.roll import Roll
 from pyconsul_agent.server.enrollment.rotation import Rotation
@@ -19,10 +22,12 @@ from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Endpoint, Remote
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, AdmitRequest
+from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.sparing import SparingLog
 
 LOOK_S = 0.2
 ASK_OTHERS_S = 5.0
+CREDENTIALS_WARNED_S = 28 * 86400
 
 
 class EnrollmentService:
@@ -44,6 +49,7 @@ class EnrollmentService:
             rows, self._roll, self._log, now=lambda: holdings.now, token_bytes=env.token_bytes, is_ready=is_ready
         )
         self._rotation = Rotation(core, rows, self._roll, holdings)
+        self._issuer = Issuer(rows, self._roll, now=lambda: holdings.now, servers=self._gossip_addresses)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     def is_client(self, fingerprint: str) -> bool:
@@ -55,7 +61,17 @@ class EnrollmentService:
 
     def endpoints(self) -> list[Endpoint]:
         """See `Enrolling`."""
-        return [*self._admission.endpoints(), *self._rotation.endpoints()]
+        return [*self._admission.endpoints(), *self._rotation.endpoints(), *self._issuer.endpoints()]
+
+    def lifetimes(self) -> Iterator[Lifetime]:
+        """See `Enrolling`."""
+        for each in self._rows.machines():
+            if each.ends:
+                yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)
+
+    def _gossip_addresses(self) -> tuple[str, ...]:
+        found = servers_of(self._core.lan.members(), self._core.config.datacenter)
+        return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
 
     def anonymous(self, others: RPCService) -> RPCService:
         """See `Enrolling`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
@@ -9,7 +10,7 @@ from typing import TypeVar
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
-from pyconsul_agent.structs.enrollment import DROP, SERVER, SHUT, SPREAD, SWITCH, Machine, Trust
+from pyconsul_agent.structs.enrollment import CLIENT, CONSUL, DROP, HTTPS, SERVER, SHUT, SPREAD, SWITCH, Machine, Trust
 
 T = TypeVar("T")
 TokenBytes = Callable[[int], bytes]
@@ -18,19 +19,35 @@ PENDING_MAX = 16
 """Keys or CAs of rotations that later ones have overtaken."""
 REMOVED_MAX = 1024
 """Beyond so many removed keys a removal is treated as a server's, after which half of them can be forgotten."""
+AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
+
+
+def rotation_due(trust: Trust) -> int:
+    """When the leader replaces the CA by itself."""
+    return certificates.end_of(trust.authorities[0].certificate) - AUTHORITY_LEFT_S_MIN
+
+
+def secrets_digest(trust: Trust, role: str) -> str:
+    """A digest of what credentials of this role hold. It changes with the first stage that dooms any of it."""
+    if trust.stage == SHUT and (role == CONSUL or trust.removal == SERVER):
+        return ""
+    held = (*map(certificates.fingerprint_of, trust.authorities), *(trust.gossip_keys if role == CONSUL else ()))
+    return hashlib.sha256(" ".join(held).encode()).hexdigest()
 
 
 def with_removed(trust: Trust, machine: Machine) -> Trust:
     """The first stage of a removal. It has no new secret, since the machine may still get to see it."""
     _refuse_if_crowded(trust)
     is_thorough = SERVER in (machine.role, trust.removal) or len(trust.removed) >= REMOVED_MAX
+    if machine.role == HTTPS and not is_thorough:  # it holds no secret of the cluster
+        return replace(trust, removed=(*trust.removed, machine.fingerprint))
     return replace(
         trust,
         servers=tuple(each for each in trust.servers if each != machine.fingerprint),
         removed=(*trust.removed, machine.fingerprint),
         leaving=(*trust.leaving, machine.name),
         stage=SHUT,
-        removal=SERVER if is_thorough else machine.role,
+        removal=SERVER if is_thorough else CLIENT,
     )
 
 

@@ -22,7 +22,7 @@ from pyconsul_agent.structs.acl_commands import (
 )
 from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.enrollment import Machine, Trust
+from pyconsul_agent.structs.enrollment import HTTPS, Machine, Trust
 
 DNS_POLICY = ACLPolicy(
     id="7079636f-6e73-456c-8000-000000000001",
@@ -76,7 +76,7 @@ def _wanted(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
     for seed in trust.seeds:
         yield ACLToken(secret_id=token_secret(seed, DNS), description="Enrollment: DNS", policies=(link,))
         for machine in machines:
-            if machine.fingerprint not in removed:
+            if machine.fingerprint not in removed and machine.role != HTTPS:
                 yield ACLToken(
                     secret_id=token_secret(seed, machine.fingerprint),
                     description=f"Enrollment: agent of {machine.name}",

@@ -80,3 +80,52 @@ def test_a_removal_whose_answer_is_lost_with_the_removed_server_is_asked_again(r
     assert run("remove", ["c"], Response(500, b"EOF"), progress(2, "shut", ""), progress(6, "", ""))[0] == 0
     code, _, err, _ = run("remove", ["c"], *[Response(500, b"no quorum")] * (cluster.REMOVAL_REPEATS_MAX + 1))
     assert (code, err) == (1, "Error: no quorum\n")
+
+
+ISSUED = {
+    "Datacenter": "dc1", "Domain": "consul", "Authority": "ca", "Certificate": "cert", "Ends": 86400,
+    "Servers": ["10.0.0.1:8301"], "GossipKey": "gossip-secret", "AgentToken": "agent-secret", "DNSToken": "dns-secret",
+}  # fmt: skip
+HOLDERS = [
+    {"Name": "ann", "Role": "https", "Alive": False, "Current": True, "Ends": 86400},
+    {"Name": "real", "Role": "consul", "Alive": True, "Current": False, "Ends": 1},
+]
+
+
+def contents(folder):
+    return {each.name: each.read_text() for each in folder.iterdir()}
+
+
+@pytest.mark.parametrize(("flags", "file"), [([], "consul.json"), (["-https"], "https.env")])
+def test_credentials_are_for_their_owner_alone_and_say_when_they_end(run, tmp_path, flags, file):
+    code, out, _, asked = run("credentials", ["x", "-out", f"{tmp_path}/x", "-installed=/etc/x", *flags], ISSUED)
+    modes = {each.name: each.stat().st_mode & 0o777 for each in (tmp_path / "x").iterdir()}
+    assert (code, modes) == (0, dict.fromkeys(("ca.pem", "cert.pem", "key.pem", file), 0o600))
+    assert "/etc/x/key.pem" in contents(tmp_path / "x")[file]
+    assert "end at 1970-01-02T00:00:00Z, and earlier with `cluster rotate" in out and "-secret" not in out
+    assert "PRIVATE" not in str(asked)
+
+
+def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_renewal(run, tmp_path):
+    first, second = tmp_path / "first", tmp_path / "second"
+    assert run("credentials", ["x", f"-out={first}"], Response(500, b"EOF"))[0] == 1
+    key = contents(first)["key.pem"]
+    assert run("credentials", ["x", f"-out={first}"], ISSUED)[0] == 0
+    written = contents(first)
+    for flags, cause in (([], "is not empty"), ([f"-renew={first}"], "is not empty"), (["-renew=/none"], "no such")):
+        code, _, err, asked = run("credentials", ["x", f"-out={first}", *flags])
+        assert (code, asked, contents(first)) == (1, [], written) and cause in err
+    assert run("credentials", ["x", f"-out={second}", f"-renew={first}"], ISSUED)[0] == 0
+    assert written["key.pem"] == contents(second)["key.pem"] == key
+
+
+def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
+    begun, done = ({"Generation": 2, "Stage": stage, "Machines": HOLDERS} for stage in ("spread", ""))
+    assert run("rotate gossip", [], begun, done)[1].splitlines() == [
+        "These follow no rotation, and need new files from `cluster credentials`: real",
+        "==> Handing out the new secrets",
+        "ann: its files are good until 1970-01-02T00:00:00Z",
+        "real: its files have ended, it is cut off until it gets new ones from `cluster credentials -renew`",
+        "Rotated the gossip key",
+    ]
+    assert "real  consul  its files have ended" in run("credentials", ["-list"], done)[1]

@@ -73,7 +73,12 @@ class Handshakes:
         layer.abort()
 
     def _finished(self, layer: TLSLayer, error: Exception | None) -> None:
-        if not self._forget(layer) or error is None:
+        if not self._forget(layer):
+            return
+        if error is None:
+            if not self._tls.accepts_user(layer):
+                self._fail(layer, "its certificate was removed from the cluster")
+                layer.abort()
             return
         if isinstance(error, NotTLS) and error.data[:1].isupper():
             layer.answer_in_clear(PLAIN_HTTP)

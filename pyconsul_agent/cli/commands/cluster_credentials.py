@@ -1,0 +1,121 @@
+"""`cluster credentials`: files for a Consul client agent, or for a remote user of HTTPS."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, state_of_files, utc
+from pyconsul_agent.cli.commands.tls import save_new
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.enrollment import AUDIENCE, CONSUL, CREDENTIALS_AUDIENCE, HTTPS
+from pyconsul_agent.wire.go.gotypes import parse_duration
+
+AUTHORITY, CERTIFICATE, KEY = "ca.pem", "cert.pem", "key.pem"
+CONFIGURATION, VARIABLES = "consul.json", "https.env"
+
+
+def run_credentials(context: Context, arguments: Sequence[str]) -> int:
+    """Write the files, or list their holders."""
+    if context.on("list"):
+        at_most(arguments, 0)
+        with failing("Error", APIError):
+            holders = [each for each in ask(context, "GET", "machines")["Machines"] if each.get("Ends")]
+        rows = [[each["Name"], each["Role"], state_of_files(each)] for each in holders]
+        context.say(columnize([["Name", "Role", "State"], *rows]))
+        return 0
+    if len(arguments) != 1 or not context.text("out"):
+        return context.misused("One name and -out are needed")
+    name, role, folder = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
+    ttl_s = int(seconds(parse_duration(context.text("ttl"))))
+    wanted = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _request(context, folder)}
+    with failing("Error", APIError):
+        issued = ask(context, "POST", "credentials", wanted)
+    place = Path(context.text("installed") or folder).absolute()
+    files = {AUTHORITY: issued["Authority"], CERTIFICATE: issued["Certificate"]}
+    if role == CONSUL:
+        files[CONFIGURATION] = _configuration(name, issued, place)
+        use = f"Start the agent with -config-dir {shlex.quote(str(place))} and a data directory."
+        cut = "`cluster rotate` and the removal of any agent"
+    else:
+        files[VARIABLES] = _variables(issued, place)
+        use = f"Load {VARIABLES}, and set CONSUL_HTTP_ADDR to a server's HTTPS port and CONSUL_HTTP_TOKEN to a token."
+        cut = "`cluster rotate ca` and the removal of a server"
+    for file, text in files.items():
+        save_new(context, str(folder / file), text.encode(), 0o600)
+    context.say(f"{use}\nThe files end at {utc(issued['Ends'])}, and earlier with {cut}.")
+    context.say(f"They do not renew themselves: repeat this command with -renew. `cluster remove {name}` ends them.")
+    return 0
+
+
+def _request(context: Context, folder: Path) -> str:
+    """The certificate request. The key is saved first, so that a try that was cut short can be repeated."""
+    from pyconsul_agent.env import issuing
+
+    own, earlier = folder / KEY, context.text("renew")
+    source = Path(earlier, KEY) if earlier else own
+    with opening(), failing(f"Error in {source}", ValueError):
+        key = issuing.load_key(source.read_text("ascii")) if earlier or own.exists() else issuing.make_key()
+        pem = issuing.key_pem(key).encode()
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if any(each != own or each.read_bytes() != pem for each in folder.iterdir()):
+            raise Failure(f"{folder} is not empty, and nothing is overwritten: give -out a new directory")
+    if not own.exists():
+        save_new(context, str(own), pem, 0o600)
+    return issuing.signing_request(key, AUDIENCE + CREDENTIALS_AUDIENCE)
+
+
+def _configuration(name: str, issued: Mapping[str, Any], place: Path) -> str:
+    """Consul 1.16 has no token for DNS alone. A stored keyring would win over the key of renewed files."""
+    paths = {"ca_file": str(place / AUTHORITY), "cert_file": str(place / CERTIFICATE), "key_file": str(place / KEY)}
+    tokens = {"agent": issued["AgentToken"], "default": issued["DNSToken"]}
+    settings = {
+        "node_name": name,
+        "datacenter": issued["Datacenter"],
+        "domain": issued["Domain"],
+        "retry_join": issued["Servers"],
+        "encrypt": issued["GossipKey"],
+        "disable_keyring_file": True,
+        "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
+        "tls": {"defaults": {**paths, "verify_outgoing": True}, "internal_rpc": {"verify_server_hostname": True}},
+    }
+    return json.dumps(settings, indent=2) + "\n"
+
+
+def _variables(issued: Mapping[str, Any], place: Path) -> str:
+    """The servers' name is asked for, since the certificate of every client is good for `localhost`."""
+    values = {
+        "CONSUL_HTTP_SSL": "true",
+        "CONSUL_TLS_SERVER_NAME": f"server.{issued['Datacenter']}.{issued['Domain']}",
+        "CONSUL_CACERT": place / AUTHORITY,
+        "CONSUL_CLIENT_CERT": place / CERTIFICATE,
+        "CONSUL_CLIENT_KEY": place / KEY,
+    }
+    return "".join(f"export {name}={shlex.quote(str(value))}\n" for name, value in values.items())
+
+
+CREDENTIALS = Command(
+    "consul cluster credentials [options] NAME",
+    "Writes files for what cannot enroll: the CA, a certificate, its key, and for a Consul client agent named NAME a "
+    "configuration with the gossip key and its tokens. They follow no rotation.",
+    run_credentials,
+    (
+        DATA_DIR,
+        Flag("https", "bool", "Make files for a remote user of HTTPS, without gossip key and tokens."),
+        Flag("installed", "string", "Directory in which their holder will find the files; unset, -out.", shown="path"),
+        Flag("list", "bool", "List the holders of credentials, and when their files end."),
+        Flag("out", "string", "Directory for the files. It must be new or empty.", shown="path"),
+        Flag("renew", "string", f"Directory with the earlier files of NAME, whose {KEY} is kept.", shown="path"),
+        Flag("ttl", "duration", "How long the files last, at most until the CA is due for rotation.", "8760h"),
+    ),
+    groups="C",
+    flags_follow=True,
+)

@@ -1,0 +1,83 @@
+"""Credentials for what cannot enroll: a Consul client agent, or a remote user of HTTPS. The leader answers.
+
+Their holder follows no rotation, so they end at their date, or when a secret in them is replaced.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.runtime.enrollment import certificates, grants
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.stages import rotation_due, secrets_digest
+from pyconsul_agent.structs import enrollment
+from pyconsul_agent.structs.enrollment import (
+    CLIENT,
+    CONSUL,
+    CREDENTIALS_AUDIENCE,
+    HTTPS,
+    NODE_NAME,
+    Credentials,
+    Machine,
+    OperatorRequest,
+    Trust,
+)
+
+
+class Issuer(Family):
+    """`servers` tells the gossip addresses of the living servers."""
+
+    def __init__(
+        self, rows: Rows, roll: Roll, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
+    ) -> None:
+        self._rows = rows
+        self._roll = roll
+        self._now = now
+        self._servers = servers
+
+    @serves(enrollment.ISSUE)
+    async def issue(self, request: OperatorRequest) -> Credentials:
+        """Make credentials, or renew them: a name keeps its key, so that a removal ends all that it ever had."""
+        name, role = request.subject, request.role
+        if role not in (CONSUL, HTTPS) or not NODE_NAME.fullmatch(name) or request.ttl_s <= 0:
+            raise RPCError(
+                "credentials need a name of up to 128 letters, digits, dots, - and _, the role consul or https, "
+                "and a TTL of at least 1s"
+            )
+        try:
+            key = certificates.proven_key(request.csr, CREDENTIALS_AUDIENCE)
+        except ValueError as error:
+            raise RPCError(str(error)) from None
+        fingerprint = certificates.fingerprint(key)
+        async with self._roll.changing() as trust:
+            self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
+            ends = min(self._now() + request.ttl_s, rotation_due(trust))
+            if trust.stage or ends <= self._now():
+                raise RPCError("a rotation or removal is under way: repeat this when it has ended")
+            holds = secrets_digest(trust, role)
+            await self._rows.put(Machine(name=name, role=role, fingerprint=fingerprint, ends=ends, holds=holds))
+        is_agent, seed = role == CONSUL, trust.seeds[-1]
+        return Credentials(
+            datacenter=trust.datacenter,
+            domain=trust.domain,
+            authority=trust.authorities[0].certificate,
+            certificate=certificates.sign(trust, CLIENT if is_agent else HTTPS, key, ends),
+            ends=ends,
+            servers=self._servers(),
+            gossip_key=base64.b64encode(bytes.fromhex(trust.gossip_keys[0])).decode() if is_agent else "",
+            agent_token=grants.token_secret(seed, fingerprint) if is_agent else "",
+            dns_token=grants.token_secret(seed, grants.DNS) if is_agent else "",
+        )
+
+    def _refuse_conflict(self, trust: Trust, wanted: Machine) -> None:
+        if wanted.fingerprint in trust.removed:
+            raise RPCError("this key was removed from the cluster: use an empty directory, without -renew")
+        for each in self._rows.machines():
+            if each.fingerprint == wanted.fingerprint and (each.name, each.role) != (wanted.name, wanted.role):
+                raise RPCError(f"this key is that of {each.name}, with the role {each.role}: keep name and role")
+            if each.fingerprint != wanted.fingerprint and each.name.lower() == wanted.name.lower():
+                raise RPCError(f"the name {each.name} is taken: use -renew, or run `cluster remove {each.name}`")

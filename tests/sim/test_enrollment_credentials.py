@@ -1,0 +1,141 @@
+"""Credentials for what cannot enroll: what they open, when they end, and that this is said."""
+
+import asyncio
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.env.pem import certificates as der_of
+from pyconsul_agent.env.tls import Material, TLSSettings
+from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.runtime.enrollment.certificates import request_for
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.structs.enrollment import Authority, Trust
+from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, simulate
+
+
+def wanted(name, role, key, ttl_s=YEAR_S):
+    return {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": request_for(key, "credentials")}
+
+
+async def issue(site, name, role, key=None, **more):
+    key = key or issuing.make_key()
+    issued = await site.ok(f"POST {ROUTES}credentials", wanted(name, role, key, **more))
+    site.secrets |= {issued["GossipKey"], issued["AgentToken"]} - {""}
+    return issued | {"Key": key}
+
+
+async def at_server_port(site, server, issued):
+    trust = Trust(authorities=(Authority(certificate=issued["Authority"]),))
+    return await connect(site, server, trust, issued["Certificate"], issuing.key_pem(issued["Key"]))
+
+
+async def at_https(site, node, issued):
+    pair = der_of(issued["Certificate"]), issuing.key_pem(issued["Key"])
+    context = Material(TLSSettings(), der_of(issued["Authority"]), *pair).client(check_hostname=True)
+    return await secure(await open_stream(site.env.net, node.ip, 8501, timeout_s=1), context, server_name="localhost")
+
+
+async def current(site):
+    machines = (await site.ok(f"GET {ROUTES}machines"))["Machines"]
+    return {each["Name"]: each["Current"] for each in machines if "Ends" in each}
+
+
+def test_an_agents_credentials_are_those_of_a_client_until_it_is_removed():
+    async def scenario(site):
+        server = await site.found()
+        issued = await issue(site, "real", "consul")
+        assert (issued["Servers"], issued["Ends"]) == (["10.0.0.1:8301"], site.now + YEAR_S)
+        for name, status in (("real", 200), ("n1", 403)):
+            node = {"Node": name, "Address": "10.0.0.9"}
+            assert (await site.said("PUT /v1/catalog/register", node, token=issued["AgentToken"]))[0] == status
+        renewed = await issue(site, "real", "consul", issued["Key"])
+        opened = [await at_server_port(site, server, each) for each in (issued, renewed)]
+        assert [await is_cut(each) for each in opened] == [False, False]
+        await remove(site, "real")
+        assert [await is_cut(each) for each in opened] == [True, True]
+        assert (await site.said("GET /v1/acl/token/self", token=issued["AgentToken"]))[0] == 403
+        await site.settled()
+        assert "was removed" in (await site.said(f"POST {ROUTES}credentials", wanted("x", "consul", issued["Key"])))[1]
+
+    simulate(scenario)
+
+
+def test_a_users_credentials_open_https_alone_and_their_removal_costs_nobody_else_anything():
+    async def scenario(site):
+        site.flags = {"ports": {"dns": -1, "https": 8501}, "tls": {"https": {"verify_incoming": True}}}
+        nodes = [await site.found(), await site.join(await site.token())]
+        await issue(site, "real", "consul")
+        issued = await issue(site, "ann", "https")
+        assert [issued[each] for each in ("GossipKey", "AgentToken", "DNSToken")] == ["", "", ""]
+        assert "agent of ann" not in (await site.said("GET /v1/acl/tokens"))[1]
+        assert await is_cut(await at_server_port(site, nodes[0], issued))
+        opened = [await at_https(site, node, issued) for node in nodes]
+        assert [await is_cut(each) for each in opened] == [False, False]
+        assert (await remove(site, "ann"))["Stage"] == ""
+        opened += [await at_https(site, node, issued) for node in nodes]
+        assert [await is_cut(each) for each in opened] == [True] * 4
+        assert [await is_cut(await at_https(site, node, issued)) for node in nodes] == [True, True]
+        assert await current(site) == {"real": True}
+
+    simulate(scenario)
+
+
+def test_a_rotation_does_not_wait_for_credentials_and_says_which_it_ends():
+    async def scenario(site):
+        await site.found()
+        real, _ = await issue(site, "real", "consul"), await issue(site, "ann", "https")
+        member = site.cluster.add("real", "10.0.0.9", encrypt=real["GossipKey"], retry_join=real["Servers"])
+        member.start()
+        await asyncio.sleep(2)
+        assert site.cluster.leader.statuses()["real"] == "alive"
+        await rotate(site, "gossip")
+        assert await current(site) == {"ann": True, "real": False}
+        assert "under way" in (await site.said(f"POST {ROUTES}credentials", wanted("real", "consul", real["Key"])))[1]
+        await site.settled(5)
+        await asyncio.sleep(15)
+        found = (await site.said("GET /v1/status/diagnosis"))[1]
+        assert "credentials-expired" in found and "certificate of real" in found and "of ann" not in found
+        await issue(site, "real", "consul", real["Key"])
+        assert await current(site) == {"ann": True, "real": True}
+        await rotate(site, "ca")
+        assert await current(site) == {"ann": False, "real": False}
+
+    simulate(scenario)
+
+
+def test_credentials_end_no_later_than_the_ca_is_replaced():
+    async def scenario(site):
+        await site.found()
+        ends = (await issue(site, "ann", "https", ttl_s=9 * YEAR_S))["Ends"]
+        site.jump(ends - site.now - 10)
+        await asyncio.sleep(5)
+        assert await current(site) == {"ann": True}
+        await asyncio.sleep(6)
+        assert any("rotation: stage=spread" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_credentials_take_no_name_key_or_role_of_another_and_enroll_nothing():
+    async def scenario(site):
+        server = await site.found()
+        key, new = (await issue(site, "ann", "https"))["Key"], issuing.make_key()
+        for body, cause in (
+            (wanted("N1", "consul", new), "the name n1 is taken"),
+            (wanted("Ann", "https", new), "the name ann is taken"),
+            (wanted("ann", "consul", key), "keep name and role"),
+            (wanted("x", "consul", issuing.load_key(site.read(server, "enrollment.key"))), "is that of n1"),
+            (wanted("x", "server", new), "the role consul or https"),
+            (wanted('x" {', "consul", new), "a name of up to 128"),
+            (wanted("x", "consul", new, 0), "a TTL of at least"),
+            (wanted("x", "consul", new) | {"CSR": "none"}, "is malformed"),
+        ):
+            assert cause in (await site.said(f"POST {ROUTES}credentials", body))[1]
+        own = site.grant(server)["AgentToken"]
+        assert (await site.said(f"POST {ROUTES}credentials", wanted("x", "consul", new), token=own))[0] == 403
+        node = site.add(await site.token(), name="ann")
+        site.files(node).make_dirs(DATA_DIR)
+        site.files(node).write_atomic(f"{DATA_DIR}/enrollment.key", issuing.key_pem(key).encode())
+        assert "is of `cluster credentials`" in await site.refusal(node)
+
+    simulate(scenario)
