@@ -144,8 +144,8 @@ class Enrolling(Protocol):
     def anonymous(self, others: RPCService) -> RPCService:
         """What answers callers without a certificate, in front of `others`."""
 
-    def is_leaving(self, name: str) -> bool:
-        """Whether the removal of this machine is under way."""
+    def refuses(self, member: Member) -> bool:
+        """Whether a member stays out of catalog and raft: it is being removed, or only claims to be a server."""
 
     def lifetimes(self) -> Iterable[Lifetime]:
         """Those of the credentials that it has issued."""

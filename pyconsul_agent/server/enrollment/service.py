@@ -11,6 +11,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
 from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
@@ -21,7 +22,8 @@ from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Endpoint, Remote
-from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, AdmitRequest
+from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, SERVER, AdmitRequest
+from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.sparing import SparingLog
 
@@ -78,9 +80,14 @@ class EnrollmentService:
         clock = self._core.env.clock
         return Granting(self._holdings, self._rows, self._remote, clock, others, lifetime_s=self._lifetime_s)
 
-    def is_leaving(self, name: str) -> bool:
-        """See `Enrolling`."""
-        return name in self._rows.trust().leaving
+    def refuses(self, member: Member) -> bool:
+        """See `Enrolling`. Any holder of the gossip key can show a server's tags."""
+        if member.name in self._rows.trust().leaving:
+            return True
+        if parse_server(member) is None:
+            return False
+        machine = self._rows.machine(member.name)
+        return machine is None or machine.role != SERVER
 
     async def establish(self) -> None:
         """See `Enrolling`."""

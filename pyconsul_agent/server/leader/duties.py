@@ -81,7 +81,7 @@ def make_leader_loop(
         Reconciler(
             lambda: store, raft, raft, autopilot, log,
             datacenter=config.datacenter, own_name=config.node_name, members=core.lan.members, now=now, measure=meter,
-            is_removed=enrolling.is_leaving if enrolling else lambda name: False,
+            is_refused=enrolling.refuses if enrolling else lambda member: False,
         ),
         log,
         members=core.lan.members,

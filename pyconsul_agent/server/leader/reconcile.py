@@ -57,10 +57,10 @@ class Reconciler:
         members: Callable[[], Sequence[Member]],
         now: Callable[[], float] = lambda: 0.0,
         measure: Measure = unmeasured,
-        is_removed: Callable[[str], bool] = lambda name: False,
+        is_refused: Callable[[Member], bool] = lambda member: False,
     ) -> None:
-        """`is_removed` tells the members that enrollment is removing: they are not taken in again."""
-        self._is_removed = is_removed
+        """`is_refused` tells the members that enrollment does not take in."""
+        self._is_refused = is_refused
         self._now = now
         self._measure = measure
         self._store = store
@@ -78,7 +78,7 @@ class Reconciler:
 
     async def everyone(self, members: Sequence[Member]) -> None:
         """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
-        living = [member for member in members if member.status in (MemberStatus.ALIVE, MemberStatus.LEAVING)]
+        living = [member for member in members if member.status in ALIVE and not self._is_refused(member)]
         self._holders = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
         peers = {(server.id, server.address) for server in self._membership.configuration()[0].servers or ()}
         for member in living:  # of two living ones with one ID it is the one that raft knows
@@ -141,7 +141,8 @@ class Reconciler:
 
     async def introduce(self, member: Member) -> None:
         """Register a living member whose turn has not come yet. Raises ConsulError."""
-        if member.status is MemberStatus.ALIVE and self._is_ours(member) and self._serf_check(member.name) is None:
+        is_wanted = member.status is MemberStatus.ALIVE and self._is_ours(member) and not self._is_refused(member)
+        if is_wanted and self._serf_check(member.name) is None:
             server = parse_server(member)
             await self._register(member, None if server is None else server_service(member, server))
 
@@ -151,7 +152,7 @@ class Reconciler:
     # --- alive ------------------------------------------------------------------------------------------------
 
     async def _alive(self, member: Member) -> None:
-        if self._is_removed(member.name):
+        if self._is_refused(member):
             return
         server = parse_server(member)
         service = None
@@ -245,6 +246,7 @@ class Reconciler:
             info.id: address_of(info)
             for member, info in servers_of(self._members(), self._datacenter)
             if member.status in ALIVE and self._holders.get(info.id, info.name) == info.name
+            if not self._is_refused(member)
         }
 
     # --- failed -----------------------------------------------------------------------------------------------
