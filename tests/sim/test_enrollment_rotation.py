@@ -12,6 +12,7 @@ from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
+from pyconsul_agent.wire.join_token import parse_join_token
 from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, secrets, simulate
 
 
@@ -40,6 +41,19 @@ def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject)
             assert after == secrets(site, nodes[0]) and len(after[subject]) == 1
         assert [line for line in site.log[logged:] if "[ERROR]" in line or "[WARN]" in line] == []
         await site.join(token)
+
+    simulate(scenario)
+
+
+def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
+    async def scenario(site):
+        server = await site.found()
+        await rotate(site, "ca")
+        for _ in range(50):
+            pinned, own = parse_join_token(await site.token()).authority, server.server._enrolling._holdings
+            assert certificates.is_vouched_for(server.agent._tls.now.rpc_certificate, own.trust.succession, [pinned])
+            await asyncio.sleep(0.03)
+        assert any("stage=done" in line for line in site.log)
 
     simulate(scenario)
 
@@ -159,6 +173,7 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
         assert begun["ExposedTokens"] == {own["AccessorID"]: "of the operator"}
         assert [await is_cut(each) for each in opened] == [True, True]
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
+        assert "replacing the CA" in (await site.said(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 9}))[1]
         await site.settled(20)
         assert "n1" not in site.cluster.leader.statuses()
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2

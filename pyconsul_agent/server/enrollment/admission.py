@@ -21,7 +21,7 @@ from pyconsul_agent.structs.enrollment import (
     CLIENT,
     NODE_NAME,
     SERVER,
-    SHUT,
+    SWITCH,
     AdmitRequest,
     GrantReply,
     JoinTokenInfo,
@@ -73,10 +73,12 @@ class Admission(Family):
         if isinstance(judged := self._judged(request), GrantReply):
             return judged
         with acting_as("enrollment"):
-            async with self._roll.changing():
+            async with self._roll.changing() as trust:
                 if isinstance(judged := self._judged(request), GrantReply):
                     return judged
                 await self._rows.put(judged)
+                if (token := self._rows.join_token(judged.join_token)) is not None and self._is_used_up(token):
+                    await self._roll.publish(trust)  # as at a revocation
         self._log.info("machine enrolled", node=judged.name, role=judged.role, join_token=judged.join_token)
         return GrantReply()
 
@@ -116,14 +118,16 @@ class Admission(Family):
     def _refusal(self, token: StoredJoinToken, request: AdmitRequest, holder: Machine | None) -> str:
         if token.ends <= self._now():
             return f"the join token has expired: {NEW_TOKEN}"
-        machines = self._rows.machines()
-        if 0 < token.uses_max <= sum(each.join_token == token.id for each in machines):
+        if self._is_used_up(token):
             return f"the join token is used up: {NEW_TOKEN}"
         if holder is not None:
             return f"the name {holder.name} is taken: choose another with -node, or run `cluster remove {holder.name}`"
-        if other := next((each for each in machines if each.fingerprint == request.fingerprint), None):
+        if other := next((each for each in self._rows.machines() if each.fingerprint == request.fingerprint), None):
             return f"this machine's key is enrolled as {other.name}: use that name, or an empty data directory"
         return ""
+
+    def _is_used_up(self, token: StoredJoinToken) -> bool:
+        return 0 < token.uses_max <= sum(each.join_token == token.id for each in self._rows.machines())
 
     @serves(enrollment.TOKEN_CREATE)
     async def create(self, request: OperatorRequest) -> JoinTokenInfo:
@@ -140,8 +144,8 @@ class Admission(Family):
             uses_max=request.uses,
         )
         async with self._roll.changing() as trust:
-            if (trust.stage, trust.removal) == (SHUT, SERVER):
-                raise RPCError("a server's removal is revoking all join tokens: repeat this in some seconds")
+            if trust.removal == SERVER:  # the token would name a CA whose key that server has
+                raise RPCError("a server's removal is replacing the CA: repeat this in some seconds")
             stored = self._rows.join_tokens()
             is_full = len(stored) >= JOIN_TOKENS_MAX
             for old in stored:
@@ -150,7 +154,9 @@ class Admission(Family):
             if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
                 raise RPCError(f"there are {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`")
             await self._rows.put(row)
-        return replace(_shown(row, 0), token=JoinToken(row.role, fingerprint_of(trust.authorities[0]), secret).text())
+        # While servers switch, some still show the former CA, which also vouches for the new one.
+        authority = trust.authorities[:2][-1] if trust.stage == SWITCH else trust.authorities[0]
+        return replace(_shown(row, 0), token=JoinToken(row.role, fingerprint_of(authority), secret).text())
 
     @serves(enrollment.TOKEN_LIST)
     async def list(self, request: OperatorRequest) -> JoinTokens:
@@ -161,9 +167,10 @@ class Admission(Family):
     @serves(enrollment.TOKEN_REVOKE)
     async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:
         """Delete a join token. The machines that came with it stay."""
-        async with self._roll.changing():
+        async with self._roll.changing() as trust:
             if (row := self._rows.join_token(request.subject)) is None:
                 raise RPCError("there is no such join token: `cluster token -list` shows their IDs")
+            await self._roll.publish(trust)  # a state of an earlier generation loses its join tokens when restored
             await self._rows.delete(row)
         return _shown(row, sum(each.join_token == row.id for each in self._rows.machines()))
 

@@ -25,6 +25,8 @@ class Roll:
         self._holdings = holdings
         self._lock = asyncio.Lock()
         self._completed = (-1, -1)
+        self._published = Trust()
+        """The last that this server has committed. Its file follows a moment later, and a restore may come between."""
 
     @property
     def is_complete(self) -> bool:
@@ -43,7 +45,9 @@ class Roll:
     async def publish(self, trust: Trust) -> None:
         """Make this the next generation; the tokens that it promises exist before."""
         await self._tokens.make_true(trust, self._rows.machines())
-        await self._rows.put(replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1))
+        following = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
+        await self._rows.put(following)
+        self._published = following
 
     async def _complete(self) -> None:
         if self.is_complete:
@@ -51,8 +55,11 @@ class Roll:
         rows, own = self._rows, self._holdings
         if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
-        if rows.trust().generation < own.trust.generation:  # a new cluster, or a restored state
-            await self.publish(own.trust)
+        newest = max(own.trust, self._published, key=lambda each: each.generation)
+        if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
+            if not own.identity.founding:  # any of them may have been revoked since
+                await self._delete(rows.join_tokens())
+            await self.publish(newest)
         await self._delete(self._of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
             await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint))
