@@ -15,7 +15,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange
+from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
@@ -123,7 +123,22 @@ class Renewal:
         return replies[0] if replies else await self.ask()
 
     async def ask(self, wait_s: float = 0.0) -> GrantReply | None:
-        """Ask one server after the other; with `wait_s` for a later generation only. None if none answers well."""
+        """Ask one server after the other; with `wait_s` for a later generation only. None if none answers well.
+
+        Those whose clock disagrees come last: one that is behind signs certificates that have ended already.
+        """
+        complaints: list[str] = []
+
+        def pass_over(cause: str) -> None:
+            complaints.append(cause)
+            raise Unfit(cause)
+
+        reply = await self._ask_each(wait_s, pass_over)
+        if reply is None and complaints:
+            return await self._ask_each(wait_s, partial(self._sparing.say, self._log.error))
+        return reply
+
+    async def _ask_each(self, wait_s: float, wrong_clock: Callable[[str], object]) -> GrantReply | None:
         holdings = self._holdings
         async with aclosing(self._addresses()) as addresses:
             async for host, port in addresses:
@@ -138,7 +153,7 @@ class Renewal:
                     reply = await self._exchange.ask(
                         host, port, request,
                         authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
-                        wrong_clock=partial(self._sparing.say, self._log.error), accepts=partial(accepts_server, trust),
+                        wrong_clock=wrong_clock, accepts=partial(accepts_server, trust),
                     )  # fmt: skip
                 except ConsulError as error:
                     failed(error)
