@@ -98,3 +98,10 @@ def test_what_cannot_be_honored_is_told_in_one_line(make, fragment, text):
     agent = make("-server", "-bootstrap", "-hcl", fragment).start()
     agent.assert_refused(text)
     socket.create_server((IP, 8300)).close()
+
+
+@pytest.mark.parametrize(("flag", "times"), [("-dev", 1), ("-init", 0)])
+def test_an_open_agent_says_once_how_to_secure_it(make, flag, times):
+    agent = make(flag).start()
+    wait_for(lambda: "Consul agent running!" in agent.out, what="the start")
+    assert agent.out.count("`agent -init` founds a secured cluster") == times

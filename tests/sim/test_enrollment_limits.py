@@ -1,0 +1,222 @@
+"""What a stolen client, a flood of wrong tokens, a restore, a wrong clock and a full disk cannot do to the cluster."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+import pytest
+
+from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import serve_streams
+from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.runtime.enrollment import certificates, exchange
+from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantRequest
+from pyconsul_agent.wire.join_token import digest_of, parse_join_token
+from pyconsul_agent.wire.netrpc import FirstByte
+from tests.sim.enrollment_support import ROUTES, connect, is_cut, remove, rotate, secrets, simulate
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """(method, host, request) of each call of the exchange."""
+    calls, call = [], exchange._call
+
+    def noting(reader, writer, method, request):
+        calls.append((method, writer.get_extra_info("peername")[0], request))
+        return call(reader, writer, method, request)
+
+    monkeypatch.setattr(exchange, "_call", noting)
+    return calls
+
+
+def test_the_secret_goes_to_no_server_that_the_token_does_not_vouch_for_and_no_key_leaves_its_machine(sent):
+    async def scenario(site):
+        server = await site.found()
+        token = await site.token()
+        client, foreign = await site.join(token), await site.found()
+        assert "it is of another cluster" in await site.refusal(site.add(token, retry_join=[foreign.ip]))
+        own = server.server._enrolling._holdings
+        sent_before = len(sent)
+        shown = certificates.sign(own.trust, "client", own.key.public_key(), site.now + 999)
+        own._use(replace(own.identity.grant, certificate=shown))
+        assert "its certificate is for client.dc1.consul" in await site.refusal(site.add(token))
+        assert [each for each in sent[sent_before:] if each[0] is GRANT and each[2].secret] == []
+        assert {method for method, host, _ in sent if host == foreign.ip} == {GREET}
+        key = site.read(client, "enrollment.key").splitlines()[1]
+        rows = "".join(row.value for row in server.server._core.store.tables.system_metadata.scan())
+        assert key not in rows + "".join(request.csr for method, _, request in sent if method is GRANT)
+
+    simulate(scenario)
+
+
+def test_a_client_that_poses_as_a_server_gets_no_raft_no_call_and_no_place():
+    async def scenario(site):
+        server = await site.found()
+        stolen, client = await site.join(await site.token()), await site.join(await site.token())
+        grant, key = stored_identity(site.files(stolen), DATA_DIR).grant, site.read(stolen, "enrollment.key")
+        assert await is_cut(await connect(site, server, grant.trust, grant.certificate, key, FirstByte.RAFT))
+        heard, dialed = [], []
+
+        async def listen(reader, writer):
+            dialed.append(await reader.readexactly(1))
+            with contextlib.suppress(OSError):
+                context, hello = stolen.agent._tls.now.rpc_anonymous, await reader.read(9999)
+                reader, writer = await secure((reader, writer), context, server_side=True, received=hello)
+                heard.append(await reader.read(9999))
+            writer.transport.abort()
+
+        listener = await serve_streams(make_env(site.world, stolen.host).net, listen, stolen.ip, 8300)
+        lan = stolen.agent.delegate.lan
+        await lan.set_tags({**server.agent.delegate.lan.local_member().tags, "id": lan.local_member().tags["id"]})
+        await asyncio.sleep(2)
+        router = client.agent.delegate._router
+        assert router._list.adopt(sorted(router.servers, key=lambda each: each.name != stolen.name))
+        await site.ok("PUT /v1/kv/a", "1", at=client)
+        await asyncio.sleep(70)
+        assert bytes([FirstByte.TLS]) in dialed
+        assert [each for each in heard if each and not each.endswith(b"Enrollment.Greet\x80")] == []
+        assert len(server.raft.configuration()[0].servers) == 1
+        assert [each["Node"] for each in await site.ok("GET /v1/catalog/service/consul")] == ["n1"]
+        await listener.close()
+
+    simulate(scenario)
+
+
+def test_a_stolen_clients_tokens_read_the_catalog_and_write_its_own_node_and_no_more():
+    async def scenario(site):
+        await site.found()
+        grant = site.grant(await site.join(await site.token()))
+        await site.ok("PUT /v1/kv/a", "1")
+        service = {"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "web"}}
+        for token in (grant["AgentToken"], grant["DNSToken"]):
+            assert '"consul"' in (await site.said("GET /v1/catalog/services", token=token))[1]
+            for line, body in (
+                ("GET /v1/kv/a", None),
+                ("GET /v1/snapshot", None),
+                ("GET /v1/acl/tokens", None),
+                ("GET /v1/agent/connect/ca/leaf/web", None),
+                ("PUT /v1/catalog/register", service),
+                ("PUT /v1/catalog/deregister", {"Node": "n1"}),
+                ("PUT /v1/agent/force-leave/n1", None),
+                (f"GET {ROUTES}machines", None),
+            ):
+                assert (await site.said(line, body, token=token))[0] == 403, line
+
+    simulate(scenario)
+
+
+def test_hundreds_of_wrong_tokens_write_nothing_log_nothing_and_keep_nobody_out():
+    async def scenario(site):
+        server = await site.found()
+        token, key = await site.token(), issuing.make_key()
+        await asyncio.sleep(10)
+
+        async def guess(number):
+            env = make_env(site.world, site.world.host(f"10.0.1.{1 + number % 4}"))
+            request = GrantRequest(name=f"x{number}", secret=number.to_bytes(24))
+            asking = Exchange(env.net, env.clock, key, "server.dc1.consul")
+            known = [parse_join_token(token).authority]
+            return (await asking.ask(server.ip, 8300, request, authorities=known, wrong_clock=str)).refusal
+
+        written, logged = server.raft.last_index, len(site.log)
+        (refusal,) = set(await asyncio.gather(*map(guess, range(200))))
+        assert "unknown or was revoked" in refusal and server.raft.last_index == written
+        assert [line for line in site.log[logged:] if "[DEBUG]" not in line] == []
+        await asyncio.gather(site.join(token), *map(guess, range(100)))
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("end", ["revoked", "used up"])
+def test_a_restore_brings_back_no_join_token_that_has_ended_since(end):
+    async def scenario(site):
+        await site.found()
+        token = await site.token(Uses=1)
+        archive = await site.snapshot()
+        if end == "revoked":
+            await site.ok(f"DELETE {ROUTES}tokens", {"Subject": digest_of(parse_join_token(token).secret)[:12]})
+        else:
+            await site.join(token)
+        await site.ok("PUT /v1/snapshot", archive)
+        assert "was revoked" in await site.refusal(site.add(token))
+
+    simulate(scenario)
+
+
+def test_a_restore_that_follows_a_removal_at_once_does_not_take_it_back():
+    async def scenario(site):
+        await site.found()
+        client = await site.join(await site.token())
+        archive = await site.snapshot()
+        await remove(site, client.name)
+        await site.ok("PUT /v1/snapshot", archive)
+        await site.settled()
+        assert client.exit_codes == [1]
+
+    simulate(scenario)
+
+
+def test_a_server_whose_clock_is_behind_gives_no_client_an_expired_certificate():
+    async def scenario(site):
+        _, second, third, client = await site.whole(enrollment={"certificate_ttl": "30s"}, log_level="INFO")
+        second.host.wall_offset_s = third.host.wall_offset_s = site.offset_s - 3600
+        for _ in range(60):
+            await asyncio.sleep(1)
+            assert site.is_current(client)
+        assert any("s ahead of the server's" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_a_client_whose_disk_was_full_throughout_a_rotation_returns_after_a_restart():
+    async def scenario(site):
+        server = await site.found()
+        client = await site.join(await site.token())
+        before, client.host.disk.full = secrets(site, client), True
+        await rotate(site, "ca")
+        await site.settled(300)
+        await site.ok("PUT /v1/kv/a", "1", at=client)
+        assert secrets(site, client) == before and any("cannot store the enrollment" in line for line in site.log)
+        client.kill(power_loss=True)
+        client.host.disk.full = False
+        client.start()
+        await site.serving(client)
+        assert secrets(site, client) == secrets(site, server) != before
+
+    simulate(scenario)
+
+
+def test_a_silent_leader_is_replaced_in_time_and_stays_enrolled_until_it_is_removed():
+    async def scenario(site):
+        silent, *_ = await site.whole(log_level="INFO")
+        silent.process.pause()
+        await site.cluster.until("another leader", lambda: site.cluster.leader, 1.5)
+        silent.kill()
+        await site.join(await site.token("server"), retry_join=[site.cluster.leader.ip])
+        await asyncio.sleep(40)
+        assert await site.voters() == ["n2", "n3", "n5"]
+        machines = (await site.ok(f"GET {ROUTES}machines"))["Machines"]
+        assert [each["Name"] for each in machines if not each["Alive"]] == ["n1"]
+        await remove(site, "n1")
+        await site.settled()
+        assert len(site.grant(site.cluster.leader)["Trust"]["Servers"]) == 3
+
+    simulate(scenario)
+
+
+def test_a_second_init_changes_nothing():
+    async def scenario(site):
+        server = await site.found()
+        await site.serving(server)
+        before = site.grant(server)["Trust"], site.admin
+        await server.stop()
+        server.start()
+        await site.cluster.ready()
+        assert (site.grant(server)["Trust"], site.admin) == before
+        assert await site.said("GET /v1/kv/up?raw") == (200, "1")
+
+    simulate(scenario)
