@@ -134,6 +134,28 @@ def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubbo
     simulate(scenario)
 
 
+def test_a_machine_that_missed_a_removal_leaves_no_trace_of_the_removed_one(stubborn):
+    async def scenario(site):
+        server = await site.found()
+        removed, absent = await site.join(await site.token()), await site.join(await site.token())
+        absent.kill()
+        await asyncio.sleep(10)
+        await remove(site, removed.name)
+        await site.settled()
+        await asyncio.sleep(40)  # until gossip has forgotten that it died
+        site.world.network.cut(absent.host, server.host)
+        absent.start()
+        await site.cluster.until("they meet", lambda: absent.running and removed.name in absent.statuses(), 60)
+        site.cluster.heal()
+        await site.cluster.until("the new key", lambda: secrets(site, absent) == secrets(site, server), 60)
+        await absent.agent.delegate.lan.join([server.ip])
+        await site.cluster.until("it is passed on", lambda: removed.name in server.statuses(), 1)
+        await site.cluster.until("it is pruned", lambda: removed.name not in server.statuses(), 30)
+        assert await site.ok(f"GET /v1/catalog/node/{removed.name}") is None
+
+    simulate(scenario)
+
+
 def test_a_services_certificate_does_not_pass_for_an_agents():
     async def scenario(site):
         server = await site.found()

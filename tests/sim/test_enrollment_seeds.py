@@ -66,8 +66,22 @@ class Run:
             assert self.site.world.loop.time() < deadline, "the CA is not renewed"
             for node in self.members:
                 assert self.site.is_current(node), node
+                if self.is_rotating():
+                    self.hang_up(node)
                 await self.site.ok("PUT /v1/kv/a", "1", at=node)
-            await asyncio.sleep(1)
+            for _ in range(20):
+                await asyncio.sleep(0.1)
+                if self.is_rotating():
+                    break
+
+    def is_rotating(self):
+        return self.cluster.leader.server._enrolling._rows.trust().stage
+
+    def hang_up(self, node):
+        """Close its idle sessions: only a new connection shows whether certificates and CAs fit."""
+        pool = node.server._core.pool if node.is_server else node.agent.delegate._router._pool
+        for server in [server for server, session in pool._sessions.items() if not session.in_flight]:
+            pool.forget(server)
 
     async def storm(self):
         faults = (self.crash, self.power_failure, self.blackout, self.partition, self.full_disk, self.heal)
@@ -180,7 +194,7 @@ class Run:
                 assert (await site.said("PUT /v1/kv/a", "1", at=node))[0] != 200
 
 
-@pytest.mark.parametrize("seed", seeds([1], long=40))
+@pytest.mark.parametrize("seed", [1, *seeds([5], pytest.mark.long, long=40)])
 def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine_returns(seed):
     async def scenario(site):
         run = Run(site, [*await site.whole(**SETTINGS), await site.join(await site.token())])

@@ -102,6 +102,14 @@ class Rotation(Family):
             if current.generation == trust.generation:
                 await self._publish_following(trust)
 
+    async def prune_strangers(self) -> None:
+        """Forget failed members that are not enrolled: a machine that missed a removal brings its name back."""
+        peers = {each.id for each in self._raft.configuration()[0].servers or ()}
+        for member in self._lan.members():
+            is_gone = member.status is MemberStatus.FAILED and member.tags.get("id") not in peers
+            if is_gone and self._rows.machine(member.name) is None:
+                await self._forget(member.name)
+
     async def _publish_following(self, trust: Trust) -> None:
         now, token_bytes = self._holdings.now, self._env.token_bytes
         if trust.stage:

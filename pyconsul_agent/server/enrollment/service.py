@@ -28,6 +28,7 @@ from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.sparing import SparingLog
 
 LOOK_S = 0.2
+LOOKS_PER_PRUNING = 25
 ASK_OTHERS_S = 5.0
 CREDENTIALS_WARNED_S = 28 * 86400
 
@@ -97,10 +98,12 @@ class EnrollmentService:
     async def lead(self) -> None:
         """See `Enrolling`."""
         while True:
-            await sleep(LOOK_S)
-            if not self._roll.is_complete:
-                await self.establish()
-            await self._rotation.advance()
+            for _ in range(LOOKS_PER_PRUNING):
+                await sleep(LOOK_S)
+                if not self._roll.is_complete:
+                    await self.establish()
+                await self._rotation.advance()
+            await self._rotation.prune_strangers()
 
     async def follow(self) -> None:
         """Until cancelled: take over each generation from the state, and renew this server's certificate."""
