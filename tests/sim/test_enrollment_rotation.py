@@ -242,6 +242,22 @@ def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
     simulate(scenario)
 
 
+def test_a_dead_server_that_gossip_has_forgotten_loses_its_vote_when_it_is_removed():
+    async def scenario(site):
+        *living, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
+        for node in (*living, dead, client):
+            node.kill()
+        for node in living:
+            node.start()
+        await site.serving(*living)
+        await site.ok("PUT /v1/catalog/deregister", {"Node": dead.name})
+        assert await site.voters() == ["(unknown)", "n1", "n2"]
+        await remove(site, dead.name)
+        assert await site.voters() == ["n1", "n2"]
+
+    simulate(scenario)
+
+
 def test_machines_that_are_younger_than_a_restored_snapshot_stay_members():
     async def scenario(site):
         await site.found()

@@ -288,6 +288,7 @@ MUTANTS = (
     Mutant("removed_key_keeps_its_connections", "runtime/enrollment/peers.py", "                transport.abort()", "                pass", "rotation"),
     Mutant("token_names_a_ca_that_no_server_shows", "server/enrollment/admission.py", "if trust.stage == SWITCH else", "if False else", "rotation"),
     Mutant("removed_name_stays_a_failed_member", "server/enrollment/rotation.py", "if is_gone and self", "if False and self", "rotation"),
+    Mutant("forgotten_server_keeps_its_vote", "server/enrollment/rotation.py", "if info is None and id_ not in its]", "if False]", "rotation"),
     Mutant("secret_sent_to_any_server", "runtime/enrollment/exchange.py", "if not is_vouched_for:", "if False:", "enrollment"),
     Mutant("secret_sent_to_a_client", "runtime/enrollment/exchange.py", "if self._server_name not in names:", "if False:", "enrollment"),
     Mutant("servers_tags_are_believed", "server/enrollment/service.py", "return machine is None or machine.role != SERVER", "return False", "enrollment"),

@@ -139,6 +139,10 @@ class Rotation(Family):
         node = self._store.tables.nodes.get(fold(machine.name))
         known = {each.id: self._directory.by_id(each.id) for each in servers}
         its = [id_ for id_, info in known.items() if (info and info.name == machine.name) or (node and node.id == id_)]
+        # After a restart of all, neither gossip nor the catalog may know a dead one. Then it is the one that is left.
+        named = {machine.name, *(info.name for info in known.values() if info)}
+        if all(each.name in named for each in self._rows.machines() if each.role == SERVER):
+            its += [id_ for id_, info in known.items() if info is None and id_ not in its]
         others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
         if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
             raise RPCError(f"without {machine.name} there would be no quorum: add a server, or remove dead ones first")
