@@ -45,6 +45,21 @@ def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject)
     simulate(scenario)
 
 
+def test_a_new_ca_signs_only_when_every_living_machine_has_it():
+    async def scenario(site):
+        server = await site.found()
+        slow = await site.join(await site.token())
+        held, key = stored_identity(site.files(slow), DATA_DIR).grant, site.read(slow, "enrollment.key")
+        slow.host.disk.full = True
+        await rotate(site, "ca")
+        await asyncio.sleep(30)
+        assert not await is_cut(await connect(site, server, held.trust, held.certificate, key))
+        slow.host.disk.full = False
+        await site.settled(10)
+
+    simulate(scenario)
+
+
 def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
     async def scenario(site):
         server = await site.found()

@@ -161,6 +161,7 @@ class Run:
             await asyncio.sleep(1)
         await self.site.serving(*self.members)
         await self.site.settled(RETURN_S)
+        assert not set(secrets(self.site, node)["gossip"]) & set(secrets(self.site, self.cluster.leader)["gossip"])
         token = await self.site.token("server" if node.is_server else "client")
         joins = [each.ip for each in self.members if each.is_server]
         self.members.append(await self.site.join(token, retry_join=joins))
@@ -198,7 +199,9 @@ class Run:
 def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine_returns(seed):
     async def scenario(site):
         run = Run(site, [*await site.whole(**SETTINGS), await site.join(await site.token())])
+        logged = len(site.log)
         await run.calm()
+        assert [line for line in site.log[logged:] if "[ERROR]" in line] == [], "retries hide refused connections"
         for _ in range(STORMS):
             await run.storm()
             await run.recover()

@@ -277,7 +277,8 @@ MUTANTS = (
     Mutant("envoy_json_of_upstreams_not_judged", "structs/unsupported.py", "for config in configs for key", "for config in configs[:1] for key", "names"),
     # --- enrollment ---------------------------------------------------------------------------------------------
     Mutant("ca_is_never_renewed", "server/enrollment/rotation.py", "elif self._holdings.now < due:", "else:", "storms"),
-    Mutant("new_ca_signs_before_it_is_spread", "server/enrollment/stages.py", "    return replace(trust, stage=SPREAD)", "    return replace(trust, authorities=trust.authorities[-1:], gossip_keys=trust.gossip_keys[-1:], stage=DROP)", "storms"),
+    Mutant("new_ca_signs_before_it_is_spread", "server/enrollment/stages.py", "    return replace(trust, stage=SPREAD)", "    return replace(trust, authorities=trust.authorities[-1:], gossip_keys=trust.gossip_keys[-1:], stage=DROP)", "rotation"),
+    Mutant("stage_waits_for_nobody", "server/enrollment/rotation.py", "if not is_late and not all(", "if False and not all(", "rotation"),
     Mutant("server_does_not_renew_itself", "server/enrollment/service.py", "elif own.renewal_in_s == 0:", "elif False:", "storms"),
     Mutant("client_does_not_renew_in_time", "runtime/enrollment/renewal.py", "waits = is_fresh or self._holdings.renewal_in_s > 0", "waits = True", "storms"),
     Mutant("ended_ca_is_not_extended", "runtime/enrollment/grants.py", "if certificates.end_of(authority.certificate) >= until:", "if True:", "storms"),
