@@ -10,6 +10,7 @@ import time
 
 import pytest
 
+from pyconsul_agent.raft.config import SILENCE_MIN_S
 from pyconsul_agent.wire import dns
 from tests.support import programs
 from tests.support.agents import leader_known, member_status, serf_health
@@ -17,7 +18,8 @@ from tests.support.processes import OURS
 from tests.support.waiting import PATIENCE_S, SLOWNESS, wait_for
 
 pytestmark = pytest.mark.long
-SILENT_LEADER_S = 1.5
+SILENT_LEADER_S = 2 * SILENCE_MIN_S + 0.1
+"""The longest time-out that a follower draws, and an election."""
 
 
 @pytest.fixture
