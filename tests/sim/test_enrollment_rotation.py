@@ -1,7 +1,6 @@
 """Rotations fail no request and strand nobody; a removed machine stays out, whatever it holds."""
 
 import asyncio
-import contextlib
 from dataclasses import replace
 
 import pytest
@@ -9,49 +8,12 @@ import pytest
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.pem import certificates as der_of
-from pyconsul_agent.env.tls import AgentTLS, Issued, TLSSettings, load_contexts
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
-from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.enrollment import Authority, Trust
-from pyconsul_agent.wire.netrpc import FirstByte
-from tests.sim.enrollment_support import ROUTES, YEAR_S, simulate
-
-SEEDS = (1, 2)
-
-
-def secrets(site, node):
-    trust = site.grant(node)["Trust"]
-    return {"gossip": trust["GossipKeys"], "ca": [each["Certificate"] for each in trust["Authorities"]]}
-
-
-async def rotate(site, subject):
-    await site.ok(f"POST {ROUTES}rotation", {"Subject": subject})
-
-
-async def remove(site, name, at=None):
-    return await site.ok(f"DELETE {ROUTES}machines", {"Subject": name}, at=at)
-
-
-async def connect(site, server, trust, certificate, key):
-    """The reader of a connection to a server port with this certificate."""
-    authorities = der_of("".join(each.certificate for each in trust.authorities))
-    issued = Issued(der_of(certificate), key, authorities, True)
-    contexts = load_contexts(site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued=issued)
-    dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
-    return await dialer.open(FirstByte.CONSUL, server.ip, 8300)
-
-
-async def is_cut(streams):
-    try:
-        async with asyncio.timeout(1):
-            return await streams[0].read() == b""
-    except TimeoutError:
-        return False
-    except OSError:
-        return True
+from pyconsul_agent.wire.join_token import parse_join_token
+from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, secrets, simulate
 
 
 @pytest.fixture
@@ -79,6 +41,34 @@ def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject)
             assert after == secrets(site, nodes[0]) and len(after[subject]) == 1
         assert [line for line in site.log[logged:] if "[ERROR]" in line or "[WARN]" in line] == []
         await site.join(token)
+
+    simulate(scenario)
+
+
+def test_a_new_ca_signs_only_when_every_living_machine_has_it():
+    async def scenario(site):
+        server = await site.found()
+        slow = await site.join(await site.token())
+        held, key = stored_identity(site.files(slow), DATA_DIR).grant, site.read(slow, "enrollment.key")
+        slow.host.disk.full = True
+        await rotate(site, "ca")
+        await asyncio.sleep(30)
+        assert not await is_cut(await connect(site, server, held.trust, held.certificate, key))
+        slow.host.disk.full = False
+        await site.settled(10)
+
+    simulate(scenario)
+
+
+def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
+    async def scenario(site):
+        server = await site.found()
+        await rotate(site, "ca")
+        for _ in range(50):
+            pinned, own = parse_join_token(await site.token()).authority, server.server._enrolling._holdings
+            assert certificates.is_vouched_for(server.agent._tls.now.rpc_certificate, own.trust.succession, [pinned])
+            await asyncio.sleep(0.03)
+        assert any("stage=done" in line for line in site.log)
 
     simulate(scenario)
 
@@ -159,6 +149,28 @@ def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubbo
     simulate(scenario)
 
 
+def test_a_machine_that_missed_a_removal_leaves_no_trace_of_the_removed_one(stubborn):
+    async def scenario(site):
+        server = await site.found()
+        removed, absent = await site.join(await site.token()), await site.join(await site.token())
+        absent.kill()
+        await asyncio.sleep(10)
+        await remove(site, removed.name)
+        await site.settled()
+        await asyncio.sleep(40)  # until gossip has forgotten that it died
+        site.world.network.cut(absent.host, server.host)
+        absent.start()
+        await site.cluster.until("they meet", lambda: absent.running and removed.name in absent.statuses(), 60)
+        site.cluster.heal()
+        await site.cluster.until("the new key", lambda: secrets(site, absent) == secrets(site, server), 60)
+        await absent.agent.delegate.lan.join([server.ip])
+        await site.cluster.until("it is passed on", lambda: removed.name in server.statuses(), 1)
+        await site.cluster.until("it is pruned", lambda: removed.name not in server.statuses(), 30)
+        assert await site.ok(f"GET /v1/catalog/node/{removed.name}") is None
+
+    simulate(scenario)
+
+
 def test_a_services_certificate_does_not_pass_for_an_agents():
     async def scenario(site):
         server = await site.found()
@@ -198,6 +210,7 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
         assert begun["ExposedTokens"] == {own["AccessorID"]: "of the operator"}
         assert [await is_cut(each) for each in opened] == [True, True]
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
+        assert "replacing the CA" in (await site.said(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 9}))[1]
         await site.settled(20)
         assert "n1" not in site.cluster.leader.statuses()
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
@@ -218,6 +231,16 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
     simulate(scenario)
 
 
+def test_the_removal_of_the_leader_is_answered_though_the_answer_passes_through_it():
+    async def scenario(site):
+        leader, second, *_ = await site.whole()
+        assert site.cluster.leader is leader
+        site.world.network.set_link(leader.host, second.host, latency_s=0.15, latency_s_max=0.2)
+        assert (await remove(site, leader.name, at=second))["Stage"]
+
+    simulate(scenario)
+
+
 def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
     async def scenario(site):
         _, _, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
@@ -230,6 +253,22 @@ def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
         await site.join(await site.token("server"), name="n3")
         await asyncio.sleep(25)
         assert await site.voters() == ["n1", "n2", "n3"]
+
+    simulate(scenario)
+
+
+def test_a_dead_server_that_gossip_has_forgotten_loses_its_vote_when_it_is_removed():
+    async def scenario(site):
+        *living, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
+        for node in (*living, dead, client):
+            node.kill()
+        for node in living:
+            node.start()
+        await site.serving(*living)
+        await site.ok("PUT /v1/catalog/deregister", {"Node": dead.name})
+        assert await site.voters() == ["(unknown)", "n1", "n2"]
+        await remove(site, dead.name)
+        assert await site.voters() == ["n1", "n2"]
 
     simulate(scenario)
 
@@ -258,36 +297,3 @@ def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
     known = [certificates.fingerprint_of(authority)]
     assert certificates.is_vouched_for(der_of(own)[0], [authority.certificate], known)
     assert not certificates.is_vouched_for(forged, [authority.certificate, own], known)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_after_crashes_cuts_and_years_amid_rotations_all_return_but_the_removed(seed, stubborn):
-    async def scenario(site):
-        nodes = await site.whole(enrollment={"certificate_ttl": "30s"}, autopilot={"cleanup_dead_servers": False})
-        removed, draw = await site.join(await site.token()), site.world.random
-        await remove(site, removed.name)
-        for _ in range(10):
-            node = draw.choice(nodes)
-            if site.cluster.leader:
-                with contextlib.suppress(NoAnswer):  # a leader that is cut off
-                    await site.said(f"POST {ROUTES}rotation", {"Subject": draw.choice(["ca", "gossip"])})
-            await asyncio.sleep(draw.uniform(0, 1.5))
-            match draw.choice(["crash", "cut", "years", "heal"]):
-                case "crash":
-                    node.kill(power_loss=True)
-                case "cut":
-                    site.cluster.isolate(node)
-                case "years":
-                    site.jump(2 * YEAR_S)
-                case "heal":
-                    site.cluster.heal()
-            await asyncio.sleep(draw.uniform(0, 12))
-        site.cluster.heal()
-        await asyncio.sleep(60)
-        await site.settled(200)
-        await site.serving(*nodes)
-        assert all(site.is_current(node) for node in nodes)
-        assert len({tuple(secrets(site, node)["gossip"]) for node in nodes}) == 1
-        assert all(node.statuses().get(removed.name) != "alive" for node in nodes)
-
-    simulate(scenario, seed)

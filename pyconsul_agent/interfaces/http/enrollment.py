@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Delegate
+from pyconsul_agent.errors import Disconnected
 from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
@@ -15,6 +17,7 @@ from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.methods import Method
 
 PREFIX = "/v1/operator/enrollment/"
+REMOVAL_REPEATS_MAX = 3
 
 
 class EnrollmentEndpoints:
@@ -27,10 +30,15 @@ class EnrollmentEndpoints:
     def routes(self) -> list[Route]:
         access = by_servers("acl:write")
         return [
+            Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
             Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
             Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
             Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
         ]
+
+    async def issue(self, request: Request) -> Response:
+        """On an enrolled agent: credentials for the name `Subject`, with `Role`, `CSR` and `TTL` in seconds."""
+        return await self._answer(request, enrollment.ISSUE, _body(request))
 
     async def machines(self, request: Request) -> Response:
         """On an enrolled agent: the machines, and how far a rotation is."""
@@ -41,6 +49,10 @@ class EnrollmentEndpoints:
         asked = _body(request)
         if asked.subject.lower() == self._defaults.node_name.lower():
             raise bad_request("an agent cannot follow its own removal: ask that of another machine")
+        # The answer may be on its way through the server that is cut off. Asked again, the leader tells the progress.
+        for _ in range(REMOVAL_REPEATS_MAX):
+            with suppress(Disconnected):
+                return await self._answer(request, enrollment.REMOVE, asked)
         return await self._answer(request, enrollment.REMOVE, asked)
 
     async def rotate(self, request: Request) -> Response:

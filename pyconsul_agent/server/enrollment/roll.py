@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.server.enrollment.rows import Row, Rows
+from pyconsul_agent.server.enrollment.stages import secrets_digest
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.structs.enrollment import SERVER, SHUT, Machine, Trust
@@ -24,6 +25,8 @@ class Roll:
         self._holdings = holdings
         self._lock = asyncio.Lock()
         self._completed = (-1, -1)
+        self._published = Trust()
+        """The last that this server has committed. Its file follows a moment later, and a restore may come between."""
 
     @property
     def is_complete(self) -> bool:
@@ -42,7 +45,9 @@ class Roll:
     async def publish(self, trust: Trust) -> None:
         """Make this the next generation; the tokens that it promises exist before."""
         await self._tokens.make_true(trust, self._rows.machines())
-        await self._rows.put(replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1))
+        following = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
+        await self._rows.put(following)
+        self._published = following
 
     async def _complete(self) -> None:
         if self.is_complete:
@@ -52,8 +57,11 @@ class Roll:
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for prepared in own.identity.join_tokens if own.identity.founding else ():
                 await rows.put(prepared)
-        if rows.trust().generation < own.trust.generation:  # a new cluster, or a restored state
-            await self.publish(own.trust)
+        newest = max(own.trust, self._published, key=lambda each: each.generation)
+        if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
+            if not own.identity.founding:  # any of them may have been revoked since
+                await self._delete(rows.join_tokens())
+            await self.publish(newest)
         await self._delete(self._of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
             await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint))
@@ -63,7 +71,15 @@ class Roll:
             await self.publish(replace(trust, servers=(*trust.servers, *new)))
         else:
             await self._tokens.make_true(trust, machines)
+        await self._end_outdated(trust, machines)
         self._completed = rows.version
+
+    async def _end_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
+        """Credentials end when the replacement of a secret in them begins."""
+        now = self._holdings.now
+        for each in machines:
+            if each.ends > now and each.holds != secrets_digest(trust, each.role):
+                await self._rows.put(replace(each, ends=now))
 
     def _of_removed(self, trust: Trust) -> list[Row]:
         """Join tokens first, since a machine's row says which one it came with. A server may have seen them all."""

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
-from pyconsul_agent.runtime.enrollment.certificates import YEAR_S, end_of
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
@@ -33,7 +32,6 @@ from pyconsul_agent.structs.raft import Suffrage
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for living machines; those that miss it return by themselves."""
 FORGOTTEN_LOOK_S = 0.2
-AUTHORITY_LEFT_S_MIN = 2 * YEAR_S
 
 
 class Rotation(Family):
@@ -50,7 +48,7 @@ class Rotation(Family):
         self._roll = roll
         self._holdings = holdings
         self._seen = (0, 0, 0.0, 0)
-        """Term and generation, since when they last, and when the CA ends."""
+        """Term and generation, since when they last, and when the CA is to be replaced."""
 
     @serves(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
@@ -90,13 +88,14 @@ class Rotation(Family):
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
-            self._seen = self._raft.term, trust.generation, now, end_of(trust.authorities[0].certificate)
-        since, ca_ends = self._seen[2:]
+            self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
+        since, due = self._seen[2:]
         if trust.stage:
             is_late = now - since > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
-            if not is_late and any(each.is_alive and not each.is_current for each in self._progress().machines):
+            following = (each for each in self._progress().machines if each.is_alive and not each.ends)
+            if not is_late and not all(each.is_current for each in following):
                 return
-        elif ca_ends - self._holdings.now > AUTHORITY_LEFT_S_MIN:
+        elif self._holdings.now < due:
             return
         if trust.stage == DROP:  # only now a removed machine cannot contradict
             for name in trust.leaving:
@@ -105,6 +104,14 @@ class Rotation(Family):
         async with self._roll.changing() as current:
             if current.generation == trust.generation:
                 await self._publish_following(trust)
+
+    async def prune_strangers(self) -> None:
+        """Forget failed members that are not enrolled: a machine that missed a removal brings its name back."""
+        peers = {each.id for each in self._raft.configuration()[0].servers or ()}
+        for member in self._lan.members():
+            is_gone = member.status is MemberStatus.FAILED and member.tags.get("id") not in peers
+            if is_gone and self._rows.machine(member.name) is None:
+                await self._forget(member.name)
 
     async def _publish_following(self, trust: Trust) -> None:
         now, token_bytes = self._holdings.now, self._env.token_bytes
@@ -135,6 +142,10 @@ class Rotation(Family):
         node = self._store.tables.nodes.get(fold(machine.name))
         known = {each.id: self._directory.by_id(each.id) for each in servers}
         its = [id_ for id_, info in known.items() if (info and info.name == machine.name) or (node and node.id == id_)]
+        # After a restart of all, neither gossip nor the catalog may know a dead one. Then it is the one that is left.
+        named = {machine.name, *(info.name for info in known.values() if info)}
+        if all(each.name in named for each in self._rows.machines() if each.role == SERVER):
+            its += [id_ for id_, info in known.items() if info is None and id_ not in its]
         others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
         if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
             raise RPCError(f"without {machine.name} there would be no quorum: add a server, or remove dead ones first")
@@ -148,6 +159,11 @@ class Rotation(Family):
         member = self._lan.member(name)
         return member is not None and member.status is MemberStatus.ALIVE
 
+    def _is_current(self, machine: Machine, trust: Trust) -> bool:
+        if machine.ends:
+            return machine.ends > self._holdings.now and machine.holds == stages.secrets_digest(trust, machine.role)
+        return generation_of(self._lan.member(machine.name)) >= trust.generation
+
     def _progress(self, *, with_tokens: bool = False) -> Progress:
         trust = self._rows.trust()
         machines = tuple(
@@ -155,7 +171,8 @@ class Rotation(Family):
                 name=each.name,
                 role=each.role,
                 is_alive=self._is_alive(each.name),
-                is_current=generation_of(self._lan.member(each.name)) >= trust.generation,
+                is_current=self._is_current(each, trust),
+                ends=each.ends,
             )
             for each in self._rows.machines()
         )

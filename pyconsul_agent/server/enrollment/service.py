@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError, reason_of
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
 from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
+from pyconsul_agent.server.enrollment.credentials import Issuer
 from pyconsul_agent.server.enrollment.granting import Granting
 from pyconsul_agent.server.enrollment.roll import Roll
 from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.seams import Endpoint, Remote
-from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, AdmitRequest
+from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, SERVER, AdmitRequest
+from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.sparing import SparingLog
 
 LOOK_S = 0.2
+LOOKS_PER_PRUNING = 25
 ASK_OTHERS_S = 5.0
+CREDENTIALS_WARNED_S = 28 * 86400
 
 
 class EnrollmentService:
@@ -54,6 +62,7 @@ class EnrollmentService:
             rows, self._roll, self._log, now=lambda: holdings.now, token_bytes=env.token_bytes, is_ready=is_ready
         )
         self._rotation = Rotation(core, rows, self._roll, holdings)
+        self._issuer = Issuer(rows, self._roll, now=lambda: holdings.now, servers=self._gossip_addresses)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     def is_client(self, fingerprint: str) -> bool:
@@ -65,7 +74,17 @@ class EnrollmentService:
 
     def endpoints(self) -> list[Endpoint]:
         """See `Enrolling`."""
-        return [*self._admission.endpoints(), *self._rotation.endpoints()]
+        return [*self._admission.endpoints(), *self._rotation.endpoints(), *self._issuer.endpoints()]
+
+    def lifetimes(self) -> Iterator[Lifetime]:
+        """See `Enrolling`."""
+        for each in self._rows.machines():
+            if each.ends:
+                yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)
+
+    def _gossip_addresses(self) -> tuple[str, ...]:
+        found = servers_of(self._core.lan.members(), self._core.config.datacenter)
+        return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
 
     def anonymous(self, others: RPCService) -> RPCService:
         """See `Enrolling`."""
@@ -81,9 +100,14 @@ class EnrollmentService:
             before_return=self._before_return,
         )
 
-    def is_leaving(self, name: str) -> bool:
-        """See `Enrolling`."""
-        return name in self._rows.trust().leaving
+    def refuses(self, member: Member) -> bool:
+        """See `Enrolling`. Any holder of the gossip key can show a server's tags."""
+        if member.name in self._rows.trust().leaving:
+            return True
+        if parse_server(member) is None:
+            return False
+        machine = self._rows.machine(member.name)
+        return machine is None or machine.role != SERVER
 
     async def establish(self) -> None:
         """See `Enrolling`."""
@@ -93,10 +117,12 @@ class EnrollmentService:
     async def lead(self) -> None:
         """See `Enrolling`."""
         while True:
-            await sleep(LOOK_S)
-            if not self._roll.is_complete:
-                await self.establish()
-            await self._rotation.advance()
+            for _ in range(LOOKS_PER_PRUNING):
+                await sleep(LOOK_S)
+                if not self._roll.is_complete:
+                    await self.establish()
+                await self._rotation.advance()
+            await self._rotation.prune_strangers()
 
     async def follow(self) -> None:
         """Until cancelled: take over each generation from the state, and renew this server's certificate."""
