@@ -31,6 +31,9 @@ EVIDENCE_DELAY_S = 0.005
 """For the last message of a leader, which reaches its followers at slightly different times."""
 TURN_S = 0.05
 """Between the candidacies of those who saw the same death."""
+SILENCE_SPREAD = 0.15
+"""By how much of the heartbeat time-out followers differ in giving up a silent leader. A follower that still has a
+leader refuses its vote, so the election waits for the slowest of a quorum. Pre-votes settle a tie."""
 LEAVER_DELAY_S = 0.5
 QUICK_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
@@ -59,7 +62,7 @@ def tick(s: State, now: float) -> None:
         return
     contact, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
     if contact is not None and now - contact < timeout:
-        s.timer_at = max(contact + s.random_timeout(timeout), now)
+        s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
         return
     last_leader = s.leader_address
     clear_leader(s)

@@ -10,7 +10,6 @@ from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.tls_stream import secure
-from pyconsul_agent.raft.config import SILENCE_MIN_S
 from pyconsul_agent.runtime.enrollment import certificates, exchange
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -191,13 +190,13 @@ def test_a_client_whose_disk_was_full_throughout_a_rotation_returns_after_a_rest
     simulate(scenario)
 
 
-def test_a_silent_leader_is_replaced_within_the_longest_time_out_of_multiplier_1():
+def test_a_silent_leader_is_replaced_within_one_and_a_half_seconds():
     async def scenario(site):
         await site.whole(log_level="INFO")
         for _ in range(5):
             silent = site.cluster.leader
             silent.process.pause()
-            await site.cluster.until("another leader", lambda: site.cluster.leader, 2 * SILENCE_MIN_S + 0.1)
+            await site.cluster.until("another leader", lambda: site.cluster.leader, 1.5)
             silent.process.resume()
             await asyncio.sleep(4)
 
