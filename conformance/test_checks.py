@@ -28,13 +28,13 @@ class Answers(socketserver.StreamRequestHandler):
         self.wfile.write(ANSWERS[number][1])
 
 
-def test_odd_answers_get_the_same_verdict(start: Start, real: tuple[str, ...]) -> None:
-    """What passes with Consul passes with us, with the same output."""
+def test_odd_answers_get_the_same_verdict(start: Start, real_116: tuple[str, ...]) -> None:
+    """What passes with Consul 1.16.4 passes with us, with the same output."""
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Answers) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         quiet = ("-server", "-bootstrap", "-hcl=disable_update_check=true")
         results = []
-        for program, name, address in ((real, "real", "127.0.1.1"), (OURS, "ours", "127.0.1.2")):
+        for program, name, address in ((real_116, "real", "127.0.1.1"), (OURS, "ours", "127.0.1.2")):
             agent = start(program, name, address, *quiet)
             wait_for(lambda agent=agent: leader_known(agent), f"{name} leads")
             for number, (case, _) in enumerate(ANSWERS):

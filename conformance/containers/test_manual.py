@@ -53,7 +53,7 @@ def catalog(container: str) -> list[str]:
 
 @contextmanager
 def containers_of(script: str) -> Iterator[list[str]]:
-    """The names of the containers that a script starts. They are removed afterwards, with their networks and volumes."""
+    """The names of the containers that a script starts. All that it made is removed afterwards."""
     loops = re.findall(r"^for name in (.*); do$", script, flags=re.MULTILINE)
     names = re.findall(r"docker run .*--name (\w+)", script) + " ".join(loops).split()
     networks = re.findall(r"^docker network create (\S+)", script, flags=re.MULTILINE)

@@ -108,7 +108,7 @@ def mutated(data: bytes, draw: random.Random, others) -> bytes:
     return bytes(out[:65535])
 
 
-def wrong(data: bytes, reply: bytes | None, *, tcp: bool) -> str | None:
+def wrong(data: bytes, reply: bytes | None, *, tcp: bool, recursors: bool) -> str | None:
     """What is wrong with a reply to `data`, by the rules that need no catalog."""
     if len(data) < 12 or data[2] & 0x80:
         return None if reply is None else "an answer to what is no query"
@@ -122,7 +122,7 @@ def wrong(data: bytes, reply: bytes | None, *, tcp: bool) -> str | None:
         return None if rcode == dns.NOTIMP and len(reply) == 12 else "no bare NOTIMP"
     if counts[0] != 1 or counts[1] > 1 or counts[2] > 1 or counts[3] > 2:
         return None if rcode == dns.FORMERR and len(reply) == 12 else "no bare FORMERR"
-    if rcode not in RCODES:
+    if rcode not in RCODES and not recursors:  # a recursor's is passed on
         return f"rcode {rcode}"
     message = dns.parse_message(reply)
     query = dns.parse_query(data)
@@ -153,6 +153,7 @@ class Run:
     def __init__(self, seed: int, catalog: Catalog, config: DNSConfig, seeds) -> None:
         self.draw = random.Random(seed)
         self.seeds = seeds
+        self.has_recursors = bool(config.recursors)
         self.log = Recorder()
         self.net = Net(self.draw)
         self.server = DNSServer(
@@ -179,7 +180,7 @@ class Run:
         tcp = number % TCP_EVERY == 0
         try:
             reply = await self.ask(data, tcp=tcp)
-            problem = wrong(data, reply, tcp=tcp)
+            problem = wrong(data, reply, tcp=tcp, recursors=self.has_recursors)
             if problem is None and reply is not None and number % ORACLE_EVERY == 0:
                 read_by_another(reply)
         except Exception as error:  # that is what is looked for

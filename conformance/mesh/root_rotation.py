@@ -13,10 +13,11 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
 from tests.support.mesh import ROTATION, echoes, eventually, log_into, serving
+from tests.support.waiting import SLOWNESS
 
 CALLERS = 4
 PUBLIC_PORTS, UPSTREAM_PORTS = 22000, 23000
-LIMIT_S = 170
+LIMIT_S = 170 * SLOWNESS
 
 
 async def rotate_under_traffic(url: str, host: str, count: int, pause: Callable[[], Awaitable[object]]) -> Counter[str]:

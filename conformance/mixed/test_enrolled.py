@@ -10,23 +10,13 @@ import time
 
 import pytest
 
-from pyconsul_agent.raft.config import SILENCE_MIN_S
 from pyconsul_agent.wire import dns
-from tests.support import programs
 from tests.support.agents import leader_known, member_status, serf_health
 from tests.support.processes import OURS
 from tests.support.waiting import PATIENCE_S, SLOWNESS, wait_for
 
 pytestmark = pytest.mark.long
-SILENT_LEADER_S = 2 * SILENCE_MIN_S + 0.1
-"""The longest time-out that a follower draws, and an election."""
-
-
-@pytest.fixture
-def consul():
-    if not os.environ.get("CONSUL_116"):
-        raise programs.Missing("$CONSUL_116 does not name the binary of Consul 1.16.4")
-    return (programs.program(os.environ["CONSUL_116"]),)
+SILENT_LEADER_S = 1.5
 
 
 def found(start, net, *flags):
@@ -56,11 +46,11 @@ def address_of(agent, name):
     return dns.parse_message(reply).answers and socket.inet_ntoa(reply[-4:])
 
 
-def test_a_real_client_agent_is_a_member_until_a_rotation_and_again_with_renewed_files(start, net, consul, tmp_path):
+def test_a_real_client_agent_is_a_member_until_a_rotation_and_again_with_renewed_files(start, net, real_116, tmp_path):
     server, admin = found(start, net)
 
     def member(folder):
-        real = start(consul, "real", f"{net}.2", f"-config-dir={folder}", "-hcl=disable_update_check=true")
+        real = start(real_116, "real", f"{net}.2", f"-config-dir={folder}", "-hcl=disable_update_check=true")
         write(real, admin, folder.name.encode())
         assert server.request("GET", "/v1/kv/a?raw", **admin).body == folder.name
         wait_for(lambda: serf_health(real, "real") == "passing", what="its check")
@@ -83,14 +73,14 @@ def test_a_real_client_agent_is_a_member_until_a_rotation_and_again_with_renewed
     server.assert_clean()
 
 
-def test_consul_restores_a_snapshot_of_an_enrolled_cluster(start, net, consul, tmp_path):
+def test_consul_restores_a_snapshot_of_an_enrolled_cluster(start, net, real_116, tmp_path):
     server, admin = found(start, net)
     write(server, admin, b"kept")
     cluster(server, "token")
     cluster(server, "credentials", "ann", "-https", f"-out={tmp_path / 'ann'}")
     archive = server.call("GET", "/v1/snapshot", None, admin).body
     settings = '-hcl=disable_update_check=true acl { enabled=true default_policy="deny" }'
-    real = start(consul, "real", f"{net}.2", "-server", "-bootstrap", settings)
+    real = start(real_116, "real", f"{net}.2", "-server", "-bootstrap", settings)
     own = {"X-Consul-Token": wait_for(lambda: real.send("/v1/acl/bootstrap")["SecretID"], what="its first token")}
     assert real.request("PUT", "/v1/snapshot", archive, **own).status == 200
     wait_for(lambda: real.request("GET", "/v1/kv/a?raw", **admin).body == "kept", what="the key, by admin.token")

@@ -97,6 +97,14 @@ def real() -> Program:
 
 
 @pytest.fixture(scope="session")
+def real_116() -> Program:
+    """The command of Consul 1.16.4."""
+    if not os.environ.get("CONSUL_116"):
+        raise programs.Missing("$CONSUL_116 does not name the binary of Consul 1.16.4")
+    return (programs.program(os.environ["CONSUL_116"]),)
+
+
+@pytest.fixture(scope="session")
 def own_network() -> None:
     """For tests that change addresses or take privileged ports."""
     if not network.go_offline():

@@ -320,6 +320,21 @@ def test_driver_promotes_at_its_first_judgment_and_removes_right_after():
     assert pilot.standings == {}  # not leading any more
 
 
+def test_a_server_that_falls_silent_between_its_judgment_and_its_promotion_gets_no_vote(monkeypatch):
+    asked = []
+
+    async def call(self, server, method, request):
+        asked.append(server.name)
+        if asked.count("node-d") > 1 and server.name == "node-d":
+            raise RPCError("rpc error: refused")
+        return GOOD
+
+    monkeypatch.setattr(Pool, "call", call)
+    membership = Membership(configuration(*"abc", nonvoters="de"))
+    driven(membership, [*map(member, "abcde")], autopilot.STATE_INTERVAL_S - 0.5)
+    assert membership.promoted == [("e", "e:8300")]
+
+
 def test_a_server_that_does_not_tell_its_health_is_named_with_the_reason():
     log = Recorder()
     driven(Membership(configuration(*"ams")), [member("a"), member("m"), member("s")], 5, log)
