@@ -25,6 +25,8 @@ POLL_S = 0.25
 FAILED_POLLS_MAX = 120
 """In a row. Some fail while a leader is elected or admin.token is replaced."""
 REMOVAL_REPEATS_MAX = 6
+START_S_MAX = 15.0
+REFUSED_POLLS_MAX = 16
 STAGES = {
     "shut": "Shutting the machine out",
     "spread": "Handing out the new secrets",
@@ -72,8 +74,24 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
         else:
             role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
             wanted = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
-            context.say(ask(context, "POST", "tokens", wanted)["Token"])
+            context.say(_new_token(context, wanted))
     return 0
+
+
+def _new_token(context: Context, wanted: Mapping[str, object]) -> str:
+    """Waits for a first server that was just started: for its port, its election, and then its admin.token."""
+    deadline, refusals = time.monotonic() + START_S_MAX, 0
+    while True:
+        try:
+            return str(ask(context, "POST", "tokens", wanted)["Token"])
+        except APIError as error:
+            if error.status == 403 and not context.api().connection.token:
+                refusals += 1
+            elif error.status and "No cluster leader" not in str(error):
+                raise
+            if refusals > REFUSED_POLLS_MAX or time.monotonic() > deadline:
+                raise
+        time.sleep(POLL_S)
 
 
 def _id_of(text: str) -> str:

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.cli.commands import cluster
-from pyconsul_agent.cli.http_api import API, Response
+from pyconsul_agent.cli.http_api import API, APIError, Response
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.wire.join_token import JoinToken, digest_of
 
@@ -25,6 +25,8 @@ def run(tmp_path, monkeypatch):
         def request(self, method, path, query=None, body=None):
             asked.append((self.connection.token, method, json.loads(body or "null")))
             answer = left.pop(0)
+            if isinstance(answer, APIError):
+                raise answer
             return answer if isinstance(answer, Response) else Response(200, json.dumps(answer).encode())
 
         monkeypatch.setattr(API, "request", request)
@@ -43,6 +45,14 @@ def progress(generation, stage, current, exposed=None):
 def test_a_new_token_is_alone_on_standard_output(run):
     asked = [("secret", "POST", {"Subject": "server", "TTL": 3600, "Uses": 2})]
     assert run("token", ["-server", "-ttl=1h", "-uses=2"], {"Token": "PYC1-x"}) == (0, "PYC1-x\n", "", asked)
+
+
+def test_a_new_token_waits_for_a_first_server_that_is_starting(run):
+    denied = Response(403, b"Permission denied")
+    starting = APIError("connection refused"), Response(500, b"No cluster leader"), denied, denied
+    assert run("token", [], *starting, {"Token": "PYC1-x"})[:3] == (0, "PYC1-x\n", "")
+    code, _, errors, asked = run("token", ["-token=mine"], denied)
+    assert (code, len(asked)) == (1, 1) and "Permission denied" in errors
 
 
 def test_a_whole_token_is_revoked_by_its_id(run):
