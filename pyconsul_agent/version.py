@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from typing import Protocol
-
-from pyconsul_agent.records import dataclass
 
 VERSION = "0.2.0"
 """This project's release."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import importlib
 import inspect
 import pkgutil
@@ -18,6 +17,7 @@ from conformance.vectors import check_rpc_connections as vectors_rpc_connections
 from conformance.vectors import check_rpc_subscribe as vectors_rpc_subscribe
 from conformance.vectors.case import Case, Mismatch, Skip, holds, load, same
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import is_record
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.wire import netrpc
@@ -75,7 +75,7 @@ def structs() -> dict[str, type]:
     found = {}
     for module in pkgutil.iter_modules(pyconsul_agent.structs.__path__):
         for name, kind in inspect.getmembers(importlib.import_module(f"pyconsul_agent.structs.{module.name}")):
-            if inspect.isclass(kind) and dataclasses.is_dataclass(kind):
+            if inspect.isclass(kind) and is_record(kind):
                 found[name] = kind
     return found
 
@@ -243,15 +243,13 @@ def long_text(vector: Vector) -> bytes:
 
 def layout(name: str, fields: list[list[str]]) -> None:
     """A struct has exactly the fields of the schema, under their names, beside those marked as our own."""
-    ours = sorted(
-        field.metadata["wire"] for field in dataclasses.fields(struct_of(name)) if not field.metadata.get("own")
-    )
+    ours = sorted(field.metadata["wire"] for field in fields(struct_of(name)) if not field.metadata.get("own"))
     same(ours, [field[0] for field in fields], "fields")
 
 
 def flattened(owner: str, fields: list[list[str]]) -> None:
     """The fields of a struct that is embedded in another are among the other's."""
-    ours = {field.metadata["wire"] for field in dataclasses.fields(struct_of(owner))}
+    ours = {field.metadata["wire"] for field in fields(struct_of(owner))}
     holds({field[0] for field in fields} <= ours, f"{owner} has only {sorted(ours)}")
 
 

@@ -16,7 +16,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import reduce
 from typing import Any
 
@@ -24,7 +23,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import missing
 from pyconsul_agent.acl.rules import NAMED
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.record import Record, replace
 
 Filter = Callable[[Any, Authorizer], tuple[Any, bool]]
 """Takes a reply and gives what is visible of it, and whether anything vanished."""
@@ -36,8 +35,7 @@ ALLOWED_RESOURCES = ("acl", "agent", "event", "intention", "key", "keyring", "me
 _WITH_NAME = frozenset((*NAMED, "intention"))
 
 
-@value
-class Access:
+class Access(Record, eq=False):
     """What is asked of a caller."""
 
     says: str

@@ -10,7 +10,6 @@ Rows are never changed; a reply of which nothing vanishes is handed back as it i
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.access import Filter
@@ -32,6 +31,7 @@ from pyconsul_agent.acl.visible import (
     sees_service_node,
     sees_session,
 )
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
 from pyconsul_agent.structs.acl_requests import ACLTokenBatchResponse, ACLTokenListResponse, ACLTokenResponse
 from pyconsul_agent.structs.catalog import NodeServiceList

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.errors import Forbidden, RPCError
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.record import Record
 
 if TYPE_CHECKING:  # an agent without ACLs has no use for its module
     from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
@@ -31,8 +31,7 @@ class Links(NamedTuple):
     policies: Mapping[str, ACLPolicy]
 
 
-@value
-class ResolvedToken:
+class ResolvedToken(Record, eq=False):
     """What the caller may do. `token` is None while ACLs are off, and for secrets that only this agent knows."""
 
     authorizer: Authorizer

@@ -16,13 +16,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import field
 from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.hcl import DEPTH_MAX, Block, Item, parse, position
 
@@ -40,8 +38,7 @@ UNNAMED = ("acl", "keyring", "operator", "mesh", "peering")
 """Kinds with a single rule. `mesh` and `peering` are later than 1.10, which ignores them."""
 
 
-@value
-class Rule:
+class Rule(Record, eq=False):
     """A rule for one name or prefix, its levels as written; only services have `intentions`."""
 
     name: str
@@ -49,16 +46,14 @@ class Rule:
     intentions: str = ""
 
 
-@value
-class Rules:
+class Rules(Record, eq=False):
     """The rules of one policy: those with names by kind (`key`, `key_prefix`, ...), and the level of those without."""
 
     named: Mapping[str, Sequence[Rule]]
     unnamed: Mapping[str, str]
 
 
-@dataclass(slots=True)
-class Oddities:
+class Oddities(MutableRecord):
     """What was forgiven in a text, for `review`. Rules are named by kind and name."""
 
     known_kinds: Sequence[str] = ()

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import field
-
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ACLSettings:
+class ACLSettings(Record, kw_only=True):
     """How access is judged. Without these, ACLs are off."""
 
     default_policy: str = "allow"

@@ -6,7 +6,7 @@ A template says in Go's notation where the name goes, `{{.Name}}`, because clien
 from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.gotypes import quote
 
 _NAME = '"{{.Name}}'
@@ -26,8 +26,7 @@ _NAME_SCHEMA = """{
 """The JSON schema of the variables of a template that needs a name."""
 
 
-@value
-class Template:
+class Template(Record, eq=False):
     """A templated policy, as in 1.17: a name, the JSON schema of its variables (empty: none), and its rules."""
 
     name: str

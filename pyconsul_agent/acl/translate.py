@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import pairwise
 
 from pyconsul_agent import patterns
 from pyconsul_agent.acl.rules import CHARACTERS_MAX, NAMED, items_of_json
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.hcl import Block, Item, parse
 
@@ -25,8 +24,7 @@ _TOKEN = patterns.pattern(
 )
 
 
-@value
-class _Line:
+class _Line(Record, eq=False):
     """A comment, an assignment or a block, and where it was. `head` is all before `=` or the brace."""
 
     first: int

@@ -14,7 +14,6 @@ import math
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from itertools import groupby
 
 from pyconsul_agent.agent.delegate import Caller
@@ -34,6 +33,7 @@ from pyconsul_agent.errors import (
     UnknownToken,
     Unsent,
 )
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.methods import (

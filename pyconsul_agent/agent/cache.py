@@ -13,7 +13,6 @@ import hashlib
 import itertools
 import random
 from contextlib import aclosing
-from dataclasses import field, replace
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -27,7 +26,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, RPCError, TokenNotFound, UnknownToken
-from pyconsul_agent.structs.base import Duration, duration, record, seconds
+from pyconsul_agent.record import Record, field, replace
+from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.methods import (
     CATALOG_LIST_DATACENTERS,
     CATALOG_LIST_SERVICES,
@@ -74,8 +74,7 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT")
 
 
-@record
-class Kind(Generic[RequestT, ReplyT]):
+class Kind(Record, Generic[RequestT, ReplyT]):
     """What may be cached: its name in Consul, the RPC that fetches it, and whether it is refreshed by blocking."""
 
     name: str
@@ -94,8 +93,7 @@ CA_ROOTS = Kind("connect-ca-root", CONNECT_CA_ROOTS, public=True)
 QUERY_EXECUTE = Kind("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
 
-@record
-class Cached(Generic[ReplyT]):
+class Cached(Record, Generic[ReplyT]):
     """An answer: whether it was there already, and if so how old it is."""
 
     value: ReplyT

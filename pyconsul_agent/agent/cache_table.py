@@ -11,13 +11,12 @@ from __future__ import annotations
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping
-from dataclasses import field, fields, is_dataclass
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record, seconds
+from pyconsul_agent.record import MutableRecord, Record, field, fields, is_record
+from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire.msgpack import encode
 
@@ -35,8 +34,7 @@ BACKOFF_FAILURES_MIN = 3
 BACKOFF_MAX_S = 60.0
 
 
-@record
-class CacheLimits:
+class CacheLimits(Record):
     """The `cache` block: fetches per second and at once, of each entry; and the bounds of the whole."""
 
     entry_fetch_rate: float = float("inf")
@@ -64,8 +62,7 @@ class LastRendering:
         return self._body
 
 
-@dataclass(slots=True, eq=False)
-class Entry:
+class Entry(MutableRecord, eq=False):
     """One cached answer. `value` is meaningless until `valid`; `error` is newer than the value."""
 
     key: bytes
@@ -212,7 +209,7 @@ class Table:
 
 def encoded_bytes(value: object) -> int:
     """About how long `value` is on the wire."""
-    if is_dataclass(value):
+    if is_record(value):
         return sum(encoded_bytes(getattr(value, each.name)) for each in fields(value))
     if isinstance(value, Mapping):
         value = tuple(value.items())

@@ -6,7 +6,6 @@ The local state, and so the catalog, has the result. What was registered is kept
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.agent.delegate import Caller
@@ -16,6 +15,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NoServers, Refused, UnknownToken
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.central_config import merged_proxy, request_for
 from pyconsul_agent.structs.config_requests import ServiceConfigResponse

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.wire.go.regexp import BadRegexp, Budget, compile_regexp
@@ -21,8 +21,7 @@ REMOTE_EXEC = "_rexec"
 _SHARED = ("id", "name", "node_filter", "service_filter", "tag_filter", "version")
 
 
-@record
-class Event:
+class Event(Record):
     """A user event. `ltime` is serf's clock at its delivery, 0 in the answer to whom fired it."""
 
     id: str

@@ -11,7 +11,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.cloud_join import without_secrets
 
 FIRST_JOIN_S = 10.0
@@ -55,8 +55,7 @@ class LastJoin:
         return count
 
 
-@record
-class RetryRules:
+class RetryRules(Record):
     """`attempts_max` 0 is for ever."""
 
     interval_s: float = 30.0

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from dataclasses import field, replace
 
 from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
 from pyconsul_agent.agent.delegate import Caller
@@ -20,7 +19,7 @@ from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Refused, RPCError, SigningRateLimited
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.connect_ca import NOT_INITIALIZED, CASignRequest, IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
@@ -42,8 +41,7 @@ ROOTS_WAIT_S = 30.0
 _Key = tuple[str, str, str, tuple[str, ...]]
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(MutableRecord):
     """`renew_at` is in seconds since 1970; `roots_index` is of the roots that the leaf was last compared with."""
 
     dns_names: tuple[str, ...] = ()

@@ -9,11 +9,9 @@ A removed entry stays, marked deleted, until the servers have confirmed its remo
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field, replace
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
@@ -24,8 +22,7 @@ SERF_CHECK = "serfHealth"
 """These two belong to the leader; no agent ever removes them."""
 
 
-@record
-class NodeInfo:
+class NodeInfo(Record):
     """This node as it registers itself."""
 
     name: str
@@ -36,8 +33,7 @@ class NodeInfo:
     meta: Mapping[str, str]
 
 
-@dataclass(slots=True)
-class ServiceEntry:
+class ServiceEntry(MutableRecord):
     """A local service. `from_config` entries are not persisted.
 
     With `EnableTagOverride` its tags are those of the catalog, until a definition with others than `given_tags` comes.
@@ -61,8 +57,7 @@ class ServiceEntry:
         return self.service.enable_tag_override and not self.deleted and not self.has_new_tags
 
 
-@dataclass(slots=True)
-class CheckEntry:
+class CheckEntry(MutableRecord):
     """A local check. `deferred` while a change of output alone waits for its timer."""
 
     check: HealthCheck
@@ -75,8 +70,7 @@ class CheckEntry:
     refused: bool = False
 
 
-@record
-class Write:
+class Write(Record):
     """One request to the servers and what it would bring into sync."""
 
     request: RegisterRequest | DeregisterRequest

@@ -11,7 +11,6 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import field, replace
 from typing import Any, TypeVar
 
 from pyconsul_agent import patterns
@@ -19,8 +18,7 @@ from pyconsul_agent.env.base import Env, Files, Worker
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import ConfigError, DecodeError
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
@@ -105,16 +103,14 @@ def checked_node_id(text: str) -> str:
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class SavedService:
+class SavedService(Record):
     """A persisted service."""
 
     service: NodeService
     token: str = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
-class SavedCheck:
+class SavedCheck(Record):
     """A persisted check; no definition means that it has no runner (maintenance)."""
 
     check: HealthCheck
@@ -123,8 +119,7 @@ class SavedCheck:
     source: str = REMOTE
 
 
-@record
-class TTLState:
+class TTLState(Record):
     """What a TTL check said last, and until when (unix seconds) that counts."""
 
     check_id: str
@@ -133,8 +128,7 @@ class TTLState:
     expires: int
 
 
-@record
-class _Change:
+class _Change(Record):
     """What a file shall become: `data`, or gone. It stands for the changes `first` to `last` of the queue."""
 
     data: bytes | None

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.agent.cache import Cache, Kind, key_of
@@ -18,7 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Forbidden, NoServers, UnknownToken
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
@@ -36,8 +35,7 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
-@dataclass(slots=True)
-class Answer(Generic[T]):
+class Answer(MutableRecord, Generic[T]):
     """The last good value, and the failures since."""
 
     value: T | None = None

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
 
 from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, Cached, Kind
 from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import Duration, duration
@@ -41,8 +40,7 @@ GATEWAY_SERVICES = Kind("gateway-services", methods.CATALOG_GATEWAY_SERVICES)
 DEFAULTS = Kind("resolved-service-config", methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProxySources:
+class ProxySources(Record, kw_only=True):
     """What the watches of all proxies share. `default_allow` holds where no intention does."""
 
     cache: Cache

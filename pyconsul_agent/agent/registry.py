@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.agent.central_config import CentralConfig
@@ -32,8 +31,9 @@ from pyconsul_agent.agent.service_defaults import complete_service as complete_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs import sidecars
-from pyconsul_agent.structs.base import record, seconds
+from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import (
     ALIAS,
@@ -64,8 +64,7 @@ class NotTTL(ValueError):
     """A TTL update for a check that has no TTL."""
 
 
-@record
-class CheckSettings:
+class CheckSettings(Record):
     """The agent's options for checks."""
 
     scripts_remote: bool = False
@@ -76,8 +75,7 @@ class CheckSettings:
     """Whether the checks in a service's definition carry their interval and time-out, as in later versions."""
 
 
-@record
-class Before:
+class Before(Record):
     """How things stood before a reload. `said`: the last words of TTL checks."""
 
     services: Mapping[str, ServiceEntry]

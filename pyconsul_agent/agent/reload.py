@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
 from pyconsul_agent.structs.service_rules import checks_of, ids_of, service_of
 from pyconsul_agent.structs.sidecars import free_port
 
 
-@record
-class Definitions:
+class Definitions(Record):
     """Everything that the configuration defines; each has been judged on its own."""
 
     services: Sequence[ServiceDefinition]

@@ -21,7 +21,7 @@ from pyconsul_agent.env.base import Files, Process
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET
 from pyconsul_agent.structs.requests import KeyRequest, KVSRequest
@@ -43,8 +43,7 @@ TEMPORARY_FOLDER = "/tmp"  # noqa: S108 - files in it have names that nobody can
 Write = Callable[[str, bytes], Awaitable[None]]
 
 
-@record
-class Job:
+class Job(Record):
     """What to run: a command for the shell, a program with arguments, or a script."""
 
     command: str

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Mapping
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, Weights
 
 

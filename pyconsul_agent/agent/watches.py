@@ -18,7 +18,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError
-from pyconsul_agent.structs.base import duration, record
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import duration
 from pyconsul_agent.watch import handler as handlers
 from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX, Script
 from pyconsul_agent.watch.plan import MESH_TYPES, BadWatch, Failure, News, Plan, Request, parse
@@ -34,8 +35,7 @@ HANDLER_IS_OLD = (
 )
 
 
-@record
-class Answer:
+class Answer(Record):
     """What the API said. `index` is its X-Consul-Index, 0 without one."""
 
     status: int
@@ -54,8 +54,7 @@ class Poster(Protocol):
         """(status, the first OUTPUT_BYTES_MAX bytes of the answer). Raises NetError."""
 
 
-@record
-class Definition:
+class Definition(Record):
     """A watch of the configuration, understood. Equal definitions (`key`) are the same watch after a reload."""
 
     key: str

@@ -150,7 +150,7 @@ def _token(environ: Mapping[str, str]) -> str:
 
 def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
     from pyconsul_agent.env.pem import client_authorities, load_pair, pair, read_file
-    from pyconsul_agent.env.tls import client_context, outside_context
+    from pyconsul_agent.env.tls_client import client_context, outside_context
 
     file, folder = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
     certificate = environ.get("CONSUL_CLIENT_CERT")

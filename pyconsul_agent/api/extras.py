@@ -12,6 +12,7 @@ DEPENDENCIES = (
     "h2",
     "httptools",
     "msgpack",
+    "msgspec",
     "re2",
     "sortedcontainers",
     "structlog",

@@ -9,12 +9,12 @@ from __future__ import annotations
 import ipaddress
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields
 from typing import Any
 
 from pyconsul_agent.config.options import Gossip, Options
 from pyconsul_agent.config.tls import suites_of
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import fields
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.version import CONSUL_REVISION
 from pyconsul_agent.wire.cloud_join import without_secrets

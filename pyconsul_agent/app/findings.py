@@ -6,7 +6,6 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -20,6 +19,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from contextlib import aclosing
-from dataclasses import replace
 
 from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.app import restore
@@ -18,6 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_of
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.holdings import own_key, write_identity

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 from wsgiref.handlers import format_date_time
 
@@ -56,6 +55,7 @@ from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.refusals import Refusals
 from pyconsul_agent.runtime.rpc.dial import ServerDialer

@@ -22,20 +22,19 @@ from pyconsul_agent.runtime.enrollment.holdings import KEY_FILE
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.restoring import SavedCluster, authorities_in
-from pyconsul_agent.structs.base import GoTime, struct, wire
+from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.enrollment import SERVER, Identity
 from pyconsul_agent.structs.raft import Suffrage
 from pyconsul_agent.wire.backup import KEY_FILE_BYTES_MAX, decode_keys
 from pyconsul_agent.wire.go import gojson
-from pyconsul_agent.wire.go.gotypes import format_time
+from pyconsul_agent.wire.go.gotime import format_time
 
 NEXT_FILE = "enrollment.next"
 """The identity with which a surviving server starts next."""
 AWAITED_S = 7 * 86400
 
 
-@struct
-class Awaited:
+class Awaited(GoStruct):
     """RESTORE_FILE: the machines of the archive that have not returned, and their hosts. They are called `until`."""
 
     until: int = wire("Until", default=0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 
 from pyconsul_agent.app.restore import NEXT_FILE, Awaited
 from pyconsul_agent.app.rivals import greetings
@@ -16,6 +15,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, StartAgain, reason_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.runtime.enrollment.holdings import Holdings, write_identity
 from pyconsul_agent.runtime.enrollment.renewal import Seeds, generation_of

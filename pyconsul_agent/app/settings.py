@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -23,6 +22,7 @@ from pyconsul_agent.interfaces.dns.recursor import DNS_PORT
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.pipeline import Rules
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
+from pyconsul_agent.record import fields, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.server.config import HistoryConfig, ServerConfig

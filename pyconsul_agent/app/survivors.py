@@ -13,13 +13,12 @@ from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft.storage import LOG_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.raft import Configuration, Suffrage
 
 
-@dataclass(frozen=True, slots=True)
-class Survivor:
+class Survivor(Record):
     """What a data directory says. `voters`: raft ID to address, of the last configuration that it knows."""
 
     data_dir: str

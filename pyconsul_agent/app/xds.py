@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import TokenResolver
@@ -17,6 +16,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.http.connect_ca import LeafSource
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_port import CONNECTIONS_MAX, ContextNow, GRPCPort
 
 if TYPE_CHECKING:

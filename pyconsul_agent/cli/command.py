@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.flags import Flag, Value, after_mistake, usage
 from pyconsul_agent.cli.terminal import RED, colored, paint
-from pyconsul_agent.records import dataclass
 
 if TYPE_CHECKING:
     from pyconsul_agent.cli.http_api import API

@@ -10,15 +10,14 @@ from urllib.parse import urlsplit
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.http_api import API, APIError, load_authorities
 from pyconsul_agent.env.pem import read_file, read_pem
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.xds.bootstrap import parse_address
 
 DEFAULT_GRPC = "localhost:8502"
 PROBE_S = 3.0
 
 
-@dataclass(frozen=True, slots=True)
-class _Ports:
+class _Ports(Record):
     """The agent's gRPC addresses. Unless `is_separate`, the plain ones speak TLS if HTTP does."""
 
     plain: list[str]

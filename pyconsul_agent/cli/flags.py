@@ -8,9 +8,9 @@ of a repeated flag wins, unless it is a list.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Literal
 
-from pyconsul_agent.records import dataclass
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 
 Kind = Literal["bool", "string", "int", "uint", "duration", "strings", "pairs"]

@@ -6,6 +6,7 @@ dial tcp 127.0.0.1:8500: connect: connection refused`, `Unexpected response code
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import http.client
 import json
@@ -14,7 +15,6 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import replace
 from typing import Any, TextIO
 from urllib.parse import quote, quote_plus, urlencode
 
@@ -27,7 +27,7 @@ from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.failures import tls_reason
 from pyconsul_agent.errors import ConfigError, ConsulError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
 ERROR_BODY_BYTES_MAX = 64 * 1024
@@ -44,8 +44,7 @@ class APIError(Exception):
         self.status = status
 
 
-@dataclass(frozen=True, slots=True)
-class Response:
+class Response(Record):
     """An answer, whatever its status. `index` is its X-Consul-Index, 0 without one."""
 
     status: int
@@ -85,8 +84,7 @@ class Download:
             raise APIError("unexpected EOF") from None
 
 
-@dataclass(frozen=True, slots=True)
-class API:
+class API(Record):
     """Where requests go and what they carry. Commands wait for an answer without a time-out."""
 
     connection: Connection
@@ -107,7 +105,7 @@ class API:
     def with_token(self, token: str) -> API:
         """The same client with another token. Raises SetupError."""
         with _setting_up():
-            return replace(self, connection=replace(self.connection, token=token))
+            return replace(self, connection=dataclasses.replace(self.connection, token=token))
 
     def url(self, path: str, query: Query | None = None) -> str:
         """The full URL as the Go client prints it; query sorted by key."""

@@ -13,13 +13,13 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import HelpAsked, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import reason_of
-from pyconsul_agent.records import dataclass
 from pyconsul_agent.wire.go.gotypes import quote
 
 NAMES = ("consul", "pyconsul")

@@ -8,9 +8,9 @@ from __future__ import annotations
 import base64
 import os
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import IO, Any
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.connect_ca import SEALED_ID, CAConfiguration, CAConsulProviderState
 from pyconsul_agent.structs.raft import SnapshotMeta

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.errors import one_line
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 
 NAME = "pyconsul"
 """Of the unit, its user and its group."""
@@ -88,8 +88,7 @@ def call(*command: str) -> str:
     return done.stdout
 
 
-@dataclass(frozen=True, slots=True)
-class State:
+class State(Record):
     """What systemd knows of the unit. `invocation` identifies its latest start."""
 
     file: str

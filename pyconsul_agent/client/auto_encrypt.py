@@ -11,7 +11,6 @@ import itertools
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from dataclasses import replace
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Clock, Resolver
@@ -21,10 +20,11 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import Issued
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.serf.consul import parse_server
-from pyconsul_agent.structs.base import duration, record
+from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.requests import DCSpecificRequest
@@ -49,8 +49,7 @@ SPREAD_S = 30.0
 READ_BYTES = 64 * 1024
 
 
-@record
-class Wanted:
+class Wanted(Record):
     """What the certificate is to say, and whom to ask: join addresses, of which the ports do not count."""
 
     node_name: str

@@ -16,7 +16,6 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownMember
-from pyconsul_agent.records import dataclass
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
@@ -44,8 +43,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClientConfig(MemberConfig):
+class ClientConfig(MemberConfig, kw_only=True):
     """One client agent. Addresses are IPs, durations seconds."""
 
     reconnect_timeout_s: float = 0.0

@@ -7,12 +7,12 @@ sources. The dataclasses of `config.options` are the schema. Texts of errors are
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import Field, fields, replace
 from typing import Any
 
 from pyconsul_agent.config.definitions import OLD_SCRIPTS, SINGULAR, read
 from pyconsul_agent.config.options import Options, Raw
 from pyconsul_agent.errors import ConfigError, multi_error
+from pyconsul_agent.record import Field, fields, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 from pyconsul_agent.wire.go.mapstructure import Decoded
@@ -173,7 +173,7 @@ def _single(value: Any) -> Any:
     return value
 
 
-def _schema(section: type[Any]) -> dict[str, Field[Any]]:
+def _schema(section: type[Any]) -> dict[str, Field]:
     return {f.metadata["key"] or f.name: f for f in fields(section) if f.metadata["kind"] != "derived"}
 
 
@@ -194,7 +194,7 @@ def _definitions(source: dict[str, Any], outcome: Decoded, warnings: list[str]) 
 
 def _check_section(
     source: Mapping[str, Any],
-    schema: Mapping[str, Field[Any]],
+    schema: Mapping[str, Field],
     prefix: str,
     unknown: list[str],
     wrong: list[str],
@@ -358,7 +358,7 @@ def _section_values(raw: Raw, section: type[Any], prefix: str, wrong: list[str])
     return values
 
 
-def _convert(kind: str, value: Any, option: Field[Any], path: str, wrong: list[str]) -> Any:
+def _convert(kind: str, value: Any, option: Field, path: str, wrong: list[str]) -> Any:
     if kind == "section":
         default: Any = option.default
         return replace(default, **_section_values(value, type(default), f"{path}.", wrong))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
@@ -11,6 +10,7 @@ from pyconsul_agent.config.sources import SKIPPED, Sources, load
 from pyconsul_agent.config.validate import validate
 from pyconsul_agent.env.base import Files, InterfaceAddress
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import replace
 
 
 def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:

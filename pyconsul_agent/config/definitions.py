@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import one_line
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, CheckType, check_problem, runs_code
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of, service_of

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import fields
 from difflib import get_close_matches
 from typing import Any
 
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, fields
 
 TYPES = {
     "text": "string", "flag": "boolean", "texts": "list of strings", "text_map": "map of strings",
@@ -22,8 +21,7 @@ READ_ONCE = "acl.tokens.initial_management"
 """Servers take it at their start, though the rest of its block reloads."""
 
 
-@dataclass(frozen=True, slots=True)
-class Key:
+class Key(Record):
     """One configuration key. `default` is spelled as in a file, and empty if there is none."""
 
     name: str

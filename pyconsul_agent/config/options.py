@@ -9,12 +9,11 @@ of keys (`config.sources`), are merged (`config.merge`), built into `Options` (`
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
 from types import MappingProxyType
 from typing import Any, TypedDict, TypeVar, Unpack
 
 from pyconsul_agent.config.origins import Origins
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
 from pyconsul_agent.version import DEFAULT, PRESENTABLE, Presented
@@ -104,7 +103,8 @@ def blocks(**more: Unpack[Declared]) -> tuple[Raw, ...]:
 
 def definitions(form: type[T], **more: Unpack[Declared]) -> tuple[T, ...]:
     """A list of blocks that are read as `form`."""
-    return field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
+    declared: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
+    return declared
 
 
 def block(**more: Unpack[Declared]) -> Raw:
@@ -122,8 +122,7 @@ def section(default: Any, **more: Unpack[Declared]) -> Any:
     return _option("section", default, more)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ports:
+class Ports(Record, kw_only=True):
     """Listening ports; -1 is off. `rpc` is the legacy RPC of 0.5-0.7, off unless asked for."""
 
     dns: int = integer(8600, debug="DNSPort")
@@ -143,8 +142,7 @@ class Ports:
     expose_max_port: int = integer(21755, debug="ExposeMaxPort")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Addresses:
+class Addresses(Record, kw_only=True):
     """Listening addresses as written: blank-separated, templates, `unix://` paths; empty means `client_addr`."""
 
     dns: str = text()
@@ -155,8 +153,7 @@ class Addresses:
     rpc: str = text()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Resolved:
+class Resolved(Record, kw_only=True):
     """Addresses after templates and defaults; IP texts without ports, `unix:///path` where that is allowed."""
 
     bind: str = "0.0.0.0"  # noqa: S104
@@ -173,8 +170,7 @@ class Resolved:
     rpc: tuple[str, ...] = ("127.0.0.1",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Performance:
+class Performance(Record, kw_only=True):
     """How eager the agent is. The three raft times are multiplied by `raft_multiplier`."""
 
     raft_multiplier: int = integer(5)
@@ -185,8 +181,7 @@ class Performance:
     raft_leader_lease_timeout_s: float = derived(2.5)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Gossip:
+class Gossip(Record, kw_only=True):
     """A pool's memberlist timing. Defaults are the LAN's. `extra_pings` is ours: 0 for memberlist's probes alone."""
 
     compression: bool = derived(True)
@@ -202,8 +197,7 @@ class Gossip:
 GOSSIP_WAN = Gossip(extra_pings=0, gossip_interval=0.5, probe_interval=5.0, probe_timeout=3.0, suspicion_mult=6)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Autopilot:
+class Autopilot(Record, kw_only=True):
     """Initial values only; afterwards they live in raft."""
 
     cleanup_dead_servers: bool = flag(True, debug="AutopilotCleanupDeadServers")
@@ -213,8 +207,7 @@ class Autopilot:
     server_stabilization_time: float = duration(10.0, debug="AutopilotServerStabilizationTime")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SOA:
+class SOA(Record, kw_only=True):
     """Numbers of the zone's SOA record, seconds."""
 
     refresh: int = integer(3600)
@@ -230,8 +223,7 @@ NEARBY = (
 """Loopback, private and link-local networks."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DNS:
+class DNS(Record, kw_only=True):
     """`dns_config`."""
 
     allow_stale: bool = flag(True, debug="DNSAllowStale")
@@ -251,8 +243,7 @@ class DNS:
     cache_max_age: float = duration(0.0, debug="DNSCacheMaxAge")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HTTP:
+class HTTP(Record, kw_only=True):
     """`http_config`."""
 
     block_endpoints: tuple[str, ...] = texts(debug="HTTPBlockEndpoints")
@@ -266,8 +257,7 @@ class HTTP:
     idle_timeout: float = duration(120.0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RequestLimits:
+class RequestLimits(Record, kw_only=True):
     """Reads and writes a second that a server takes; -1 is any number."""
 
     mode: str = text("disabled")
@@ -275,8 +265,7 @@ class RequestLimits:
     write_rate: float = number(-1.0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class Limits(Record, kw_only=True):
     """Bounds on what peers and clients may do."""
 
     http_max_conns_per_client: int = integer(200, debug="HTTPMaxConnsPerClient", reloads=True)
@@ -291,8 +280,7 @@ class Limits:
     txn_max_req_len: int = integer(524288, debug="TxnMaxReqLen")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ACLTokens:
+class ACLTokens(Record, kw_only=True):
     """Tokens that the agent itself uses."""
 
     initial_management: str = text()
@@ -307,8 +295,7 @@ class ACLTokens:
         return "ACLTokens(<hidden>)"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ACL:
+class ACL(Record, kw_only=True):
     """Access control."""
 
     enabled: bool = flag(debug="ACLsEnabled")
@@ -323,8 +310,7 @@ class ACL:
     tokens: ACLTokens = section(ACLTokens(), reloads=True)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PortTLS:
+class PortTLS(Record, kw_only=True):
     """How a port, and the calls that belong to it, use TLS. What is not set follows from `tls.defaults`."""
 
     ca_file: str = text()
@@ -337,22 +323,19 @@ class PortTLS:
     verify_outgoing: bool | None = tristate()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerTLS(PortTLS):
+class ServerTLS(PortTLS, kw_only=True):
     """The same where servers are called."""
 
     verify_server_hostname: bool | None = tristate()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GRPCTLS(PortTLS):
+class GRPCTLS(PortTLS, kw_only=True):
     """The same for proxies; `use_auto_cert` shows them the certificate of `auto_encrypt` if there is no other."""
 
     use_auto_cert: bool = flag()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TLS:
+class TLS(Record, kw_only=True):
     """`tls`, the form of Consul 1.12 and later. `validate` completes it from the keys at the top, so it says it all."""
 
     defaults: ServerTLS = section(ServerTLS())
@@ -361,8 +344,7 @@ class TLS:
     grpc: GRPCTLS = section(GRPCTLS())
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Telemetry:
+class Telemetry(Record, kw_only=True):
     """Metrics and where they go."""
 
     disable_hostname: bool = flag()
@@ -377,8 +359,7 @@ class Telemetry:
     dogstatsd_tags: tuple[str, ...] = texts()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UI:
+class UI(Record, kw_only=True):
     """`ui_config`."""
 
     enabled: bool = flag(reloads=True)
@@ -391,8 +372,7 @@ class UI:
     dashboard_url_templates: Mapping[str, str] = text_map(reloads=True)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Connect:
+class Connect(Record, kw_only=True):
     """Service mesh. Only the keys that the certificate authority needs."""
 
     enabled: bool | None = tristate()
@@ -401,8 +381,7 @@ class Connect:
     enable_mesh_gateway_wan_federation: bool = flag(debug="ConnectMeshGatewayWANFederationEnabled")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AutoEncrypt:
+class AutoEncrypt(Record, kw_only=True):
     """Certificates handed out by servers."""
 
     allow_tls: bool = flag(debug="AutoEncryptAllowTLS")
@@ -411,15 +390,13 @@ class AutoEncrypt:
     ip_san: tuple[str, ...] = texts()
 
 
-@dataclass(frozen=True, slots=True)
-class RPC:
+class RPC(Record):
     """The `rpc` block."""
 
     enable_streaming: bool = flag(True)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExternalCheckOptions:
+class ExternalCheckOptions(Record, kw_only=True):
     """`external_checks`: running the checks of nodes that have no agent."""
 
     enabled: bool = flag()
@@ -428,16 +405,14 @@ class ExternalCheckOptions:
     failures_before_critical: int = integer(0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheOptions:
+class CacheOptions(Record, kw_only=True):
     """`cache`: how often an entry of the agent's cache may be fetched, per second and at once."""
 
     entry_fetch_rate: float = number(float("inf"))
     entry_fetch_max_burst: int = integer(2)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class History:
+class History(Record, kw_only=True):
     """`history`: a server's journal of changes."""
 
     enabled: bool = flag(True)
@@ -447,16 +422,14 @@ class History:
     kv_prefixes: tuple[str, ...] = texts()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EnrollmentOptions:
+class EnrollmentOptions(Record, kw_only=True):
     """`enrollment`: the certificates of an enrolled cluster."""
 
     certificate_ttl: float = duration(168 * HOUR_S)
     ca_copy: str = text()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackupOptions:
+class BackupOptions(Record, kw_only=True):
     """`backup`: what each server of an enrolled cluster saves."""
 
     interval: float = duration(HOUR_S)
@@ -464,8 +437,7 @@ class BackupOptions:
     path: str = text()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Enrolled:
+class Enrolled(Record, kw_only=True):
     """An agent that is enrolled, or is about to be: with `join_token`, or without one by founding a cluster."""
 
     role: str
@@ -475,8 +447,7 @@ class Enrolled:
     backup_key_file: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UnixSockets:
+class UnixSockets(Record, kw_only=True):
     """Ownership and mode (octal text) of unix sockets."""
 
     group: str = text(debug="UnixSocketGroup")
@@ -484,8 +455,7 @@ class UnixSockets:
     user: str = text(debug="UnixSocketUser")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class Options(Record, kw_only=True):
     """A whole configuration."""
 
     # who and where

@@ -10,11 +10,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import field
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 
 PLACES_MAX = 4
 """So many places are added to one line at most."""
@@ -50,8 +49,7 @@ _TOKEN = patterns.pattern(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Origins:
+class Origins(Record):
     """The configuration files, (name, text) in the order in which they were merged."""
 
     files: Sequence[tuple[str, str]] = field(default=(), repr=False)

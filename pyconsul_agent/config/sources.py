@@ -8,7 +8,6 @@ command line (that is `cli.flags`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field, replace
 from typing import Any
 
 from pyconsul_agent.config.build import build, check
@@ -17,7 +16,7 @@ from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Ba
 from pyconsul_agent.config.origins import Origins, locating
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
 from pyconsul_agent.wire.go.documents import read, text_of
 from pyconsul_agent.wire.go.gojson_reader import mismatch
@@ -63,8 +62,7 @@ DEV_DEFAULTS: Mapping[str, Any] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Sources:
+class Sources(Record):
     """What the command line and the environment say, in the spelling of configuration keys.
 
     `list_flags` come before the files and `flags` after them; `paths` are the -config-file and -config-dir values in

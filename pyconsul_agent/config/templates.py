@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface, ip_network
 
 from pyconsul_agent import patterns
 from pyconsul_agent.config.addresses import PRIVATE_NETWORKS
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 

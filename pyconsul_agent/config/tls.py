@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
 from typing import TypeVar
 
 from pyconsul_agent.config.addresses import parse_ip
@@ -13,6 +12,7 @@ from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, Server
 from pyconsul_agent.env.certificates import HOST
 from pyconsul_agent.env.tls import SUITES, VERSIONS
 from pyconsul_agent.errors import ConfigError, multi_error
+from pyconsul_agent.record import fields, replace
 
 Port = TypeVar("Port", bound=PortTLS)
 

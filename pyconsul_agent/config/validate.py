@@ -9,7 +9,6 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.choices import check_choices
@@ -20,6 +19,7 @@ from pyconsul_agent.config.tls import settled
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.version import VersionGate

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.links import BehindLink, Link, Network, PartyNet
 from pyconsul_agent.env.real import new_seed
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.sim.raft.storage import RaftDisk
 

@@ -12,7 +12,6 @@ import re
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.agent.watches import Answer
@@ -30,6 +29,7 @@ from pyconsul_agent.env.outside import waited_for
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.storage import RaftStorage, SqliteRaftStorage
 from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.structs.base import duration

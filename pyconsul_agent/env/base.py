@@ -17,11 +17,10 @@ import asyncio
 import random
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import field
 from typing import Protocol, TypeVar
 
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 
 T = TypeVar("T")
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
@@ -181,8 +180,7 @@ class Files(Protocol):
         """Bytes that can still be written to the file system of `path`, and its size."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessResult:
+class ProcessResult(Record):
     """How a child ended. `output` is stdout and stderr merged, cut to the limit given (its end is kept).
 
     `output_total` is how many bytes it wrote.
@@ -219,8 +217,7 @@ class Resolver(Protocol):
         """Numeric addresses of `host`, IPv4 first; a numeric one is its own, at once. Raises NetError."""
 
 
-@dataclass(frozen=True, slots=True)
-class InterfaceAddress:
+class InterfaceAddress(Record):
     """An address of a network interface that is up."""
 
     interface: str
@@ -264,8 +261,7 @@ class Blocking(Protocol):
         """Close the shared thread and every worker."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessFacts:
+class ProcessFacts(Record):
     """This process. `heap_objects` are blocks of the allocator; `tasks` are asyncio's."""
 
     resident_bytes: int = 0
@@ -305,8 +301,7 @@ class NoHost:
         """Nothing was begun."""
 
 
-@dataclass(frozen=True, slots=True)
-class Env:
+class Env(Record):
     """Everything through which an agent touches the world. Handed to `app`, which hands on only the parts needed."""
 
     clock: Clock

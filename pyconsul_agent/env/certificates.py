@@ -7,14 +7,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 
 HOST = patterns.pattern(r"(\*\.)?[A-Za-z0-9_.:-]+")
 """The names and addresses that may be requested."""
 
 
-@dataclass(frozen=True, slots=True)
-class Certificate:
+class Certificate(Record):
     """Times are seconds since 1970."""
 
     subject: str

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
@@ -30,8 +30,7 @@ MALFORMED = (
 """What the library raises for input that it cannot read."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Template:
+class Template(Record, kw_only=True):
     """What a certificate shall say."""
 
     serial: int

@@ -9,9 +9,9 @@ import secrets
 import socket
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.records import dataclass
 
 NETWORK = "127.64.0.0/10"
 """Addresses are drawn from here: nobody has them by default."""

@@ -6,11 +6,11 @@ Without that, a check whose server answers within a millisecond would time out, 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.env.base import Blocking, Env, Net, Process, ProcessResult, Resolver, Worker
 from pyconsul_agent.env.loop_thread import TurnableLoop
+from pyconsul_agent.record import replace
 
 T = TypeVar("T")
 

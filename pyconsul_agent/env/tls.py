@@ -1,4 +1,4 @@
-"""Every TLS context is made here: of what was configured for an agent, and for calls to the world outside.
+"""An agent's TLS contexts, made from its configuration.
 
 `AgentTLS` holds an agent's contexts. A reload makes new ones from the files of that moment and, if all are good, puts
 them in place at once: connections that exist keep theirs, new ones see the new certificates and rules.
@@ -6,17 +6,16 @@ them in place at once: connections that exist keep theirs, new ones see the new 
 
 from __future__ import annotations
 
-import functools
 import ssl
 import warnings
-from collections.abc import Callable, Sequence
-from dataclasses import field, replace
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.env.pem import Read, authorities, certificates, load_pair, pair
+from pyconsul_agent.env.tls_client import outside_context, speak, verify_as_go
 from pyconsul_agent.env.tls_names import ClientContext
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field, replace
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter, WriteTransport
@@ -53,8 +52,7 @@ RPC_PROTOCOLS = {"consul/rpc-single": 0, "consul/raft": 1, "consul/rpc-multi": 4
 """What a connection speaks that begins with TLS and no byte in clear: by ALPN's name the first byte of others."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TLSSettings:
+class TLSSettings(Record, kw_only=True):
     """How one of an agent's ports, and the calls that belong to it, use TLS. Names are those of VERSIONS and SUITES."""
 
     ca_file: str = ""
@@ -69,8 +67,7 @@ class TLSSettings:
     use_auto_cert: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Material:
+class Material(Record):
     """The content of the files, and how it is to be used."""
 
     settings: TLSSettings
@@ -124,8 +121,7 @@ class Material:
             context.load_verify_locations(cadata=b"".join(self.authorities))
 
 
-@dataclass(frozen=True, slots=True)
-class Issued:
+class Issued(Record):
     """A certificate that servers have handed out to this agent, and whom they tell it to trust (`auto_encrypt`)."""
 
     chain: list[bytes]
@@ -158,7 +154,7 @@ class CheckTLS:
             return outside_context(protocol, verify=verify)
         if (made := self._made.get((protocol, verify))) is None:
             made = self._made[protocol, verify] = self._material.client(check_hostname=verify, any_curve=True)
-            _speak(made, protocol, verify=verify)
+            speak(made, protocol, verify=verify)
         return made
 
     def name(self, given: str, host: str) -> str:
@@ -166,8 +162,7 @@ class CheckTLS:
         return given or self._name or host
 
 
-@dataclass(frozen=True, slots=True)
-class Contexts:
+class Contexts(Record):
     """What is in use at one time. A listener without a context has no certificate."""
 
     rpc_settings: TLSSettings = TLSSettings()
@@ -395,39 +390,3 @@ def _files_below(files: Files, folder: str) -> list[str]:
 def for_calls(files: Files, settings: TLSSettings, name: str) -> AgentTLS:
     """For HTTP requests with files of their own; `name` is expected instead of the host. Raises ConfigError."""
     return AgentTLS(Contexts(checks=CheckTLS(_material(files, settings), name)))
-
-
-def verify_as_go(context: ssl.SSLContext) -> None:
-    """Make `context` accept what Go does, on every Python: checks and commands must see what Consul's see.
-
-    From 3.13 on Python refuses certificates that lack what RFC 5280 wants of them, such as an identifier of the
-    authority's key; earlier ones accept no intermediate authority as an anchor. Go does neither.
-    """
-    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-
-
-def client_context(authorities: Sequence[bytes] = ()) -> ssl.SSLContext:
-    """Trusts these authorities (DER), or the system's without any."""
-    context = ClientContext()
-    if authorities:
-        context.load_verify_locations(cadata=b"".join(authorities))
-    else:
-        context.load_default_certs()
-    verify_as_go(context)
-    return context
-
-
-@functools.cache
-def outside_context(protocol: str, *, verify: bool = True) -> ssl.SSLContext:
-    """Trusts the system's authorities; `protocol` is ALPN's name. The same each time: authorities fill a megabyte."""
-    context = client_context() if verify else ClientContext()
-    _speak(context, protocol, verify=verify)
-    return context
-
-
-def _speak(context: ssl.SSLContext, protocol: str, *, verify: bool) -> None:
-    if protocol:
-        context.set_alpn_protocols([protocol])
-    if not verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE

@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent.errors import ConsulError, DecodeError, RPCError
 from pyconsul_agent.fsm.unknown import NotApplied, OfPeer, read, type_name
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.state import (
     config_entry,
     coordinate,
@@ -64,8 +64,7 @@ class UnknownCommand(ConsulError):
     """A command of a type that this version cannot know. The server must stop rather than diverge."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OperationOnly:
+class OperationOnly(Record, kw_only=True):
     """The one field of a request that decides what can be done without reading the rest."""
 
     op: str = wire("Op", "")

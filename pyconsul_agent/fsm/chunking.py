@@ -10,15 +10,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.raft import ChunkInfo
 
 PIECES_MAX = 65_536
 """More pieces than this in one operation are refused (32 GiB of command)."""
 
 
-@dataclass(frozen=True, slots=True)
-class Chunk:
+class Chunk(Record):
     """A piece that waits for the others."""
 
     info: ChunkInfo

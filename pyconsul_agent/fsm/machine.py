@@ -15,6 +15,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.fsm.chunking import Assembler
+from pyconsul_agent.record import fields
 from pyconsul_agent.state import kv, losses
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
 from pyconsul_agent.state.recorder import Recorder
@@ -191,12 +192,9 @@ def _row_bytes(row: Any) -> bytes:
     """A row as bytes that do not depend on the order of maps."""
     if isinstance(row, int):
         return b"%d" % row
-    form = row if hasattr(type(row), "__dataclass_fields__") else None
-    assert form is not None, type(row)
-    fields = type(row).__dataclass_fields__.values()
-    if all("wire" in field.metadata for field in fields):
+    if all("wire" in field.metadata for field in fields(row)):
         return _canonical(encode(row))
-    return b"".join(_canonical(encode(getattr(row, field.name))) + b";" for field in fields)
+    return b"".join(_canonical(encode(getattr(row, field.name))) + b";" for field in fields(row))
 
 
 def _canonical(data: bytes) -> bytes:

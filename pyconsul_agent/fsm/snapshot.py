@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.fsm.unknown import type_name
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, gateway, losses, node_index, virtual_ip
 from pyconsul_agent.state.registration import node_of
 from pyconsul_agent.state.store import (
@@ -78,8 +77,7 @@ RARE = frozenset(
 """Rows that few clusters have; what reads them is imported when the first one comes."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IndexEntry:
+class IndexEntry(Record, kw_only=True):
     """A row of the index table."""
 
     key: str = wire("Key", "")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.store import SINGLETON, Tables, raw, row_id
 from pyconsul_agent.state.table import fold

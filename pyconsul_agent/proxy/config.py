@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.api.connect.routes import LocalService, Upstream
 from pyconsul_agent.api.connect.sockets import Address, shown
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import Record
 
 LOOPBACK = "127.0.0.1"
 EVERY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the public listener's default
@@ -16,8 +16,7 @@ PORT_MAX = 65535
 TIMEOUT_MS_MAX = 24 * 3600 * 1000
 
 
-@dataclass(frozen=True, slots=True)
-class Listener:
+class Listener(Record):
     """The public one, or an upstream's. `mode` is that of a Unix socket."""
 
     bind: Address
@@ -32,8 +31,7 @@ class Listener:
         return f"{shown(self.bind)}->{'prepared_query' if self.target.is_query else 'service'}:{self.target.name}"
 
 
-@dataclass(frozen=True, slots=True)
-class ProxyConfig:
+class ProxyConfig(Record):
     """`service` is whose certificate the proxy shows."""
 
     service: str

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from dataclasses import dataclass
 
 from pyconsul_agent.api.caller import LOG, Caller
 from pyconsul_agent.api.connect.routes import LocalService
@@ -19,13 +18,13 @@ from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.proxy.config import EVERY_ADDRESS, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy, registered_config
+from pyconsul_agent.record import Record
 
 DRAIN_S = 5.0
 TTL_S = 30.0
 
 
-@dataclass(frozen=True, slots=True)
-class Options:
+class Options(Record):
     """Either `config` or `proxy_id`. With `register_as`, an ID, the proxy registers its public listener."""
 
     config: ProxyConfig | None = None

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
 from pyconsul_agent import patterns
+from pyconsul_agent.record import fields, is_record, replace
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
@@ -70,7 +70,7 @@ def _walk(value: Any, path: str, visit: Callable[[str, str], str]) -> Any:
         return tuple(_walk(item, f"{path}[{place}]", visit) for place, item in enumerate(value))
     if isinstance(value, Mapping):
         return {key: _walk(item, f"{path}[{key}]", visit) for key, item in value.items()}
-    if is_dataclass(value) and not isinstance(value, type):
+    if is_record(value) and not isinstance(value, type):
         parts = {
             field.name: _walk(getattr(value, field.name), f"{path}.{field.metadata['wire']}", visit)
             for field in fields(value)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct
+from pyconsul_agent.structs.base import GoStruct
 
 SILENCE_MIN_S = 1.2
 """No shorter silence ends a leadership: a machine may stall for a second, just before a heartbeat is due."""
 
 
-@struct
-class RaftConfig:
+class RaftConfig(GoStruct):
     """Defaults are Consul's with raft_multiplier 1; `scaled` makes those of another multiplier."""
 
     protocol_version: int = 3

@@ -6,13 +6,12 @@ reference takes the follower's last index, which may be a leftover of another le
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.errors import DecodeError, LeadershipLost
 from pyconsul_agent.raft import membership, messages
 from pyconsul_agent.raft.roles import become_follower, heard_leader, set_leader
 from pyconsul_agent.raft.state import Installing, State
 from pyconsul_agent.raft.types import Done, InstallSnapshot, Role
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from dataclasses import field
 
 from pyconsul_agent.errors import RaftError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.raft.types import Answer, Change, Event, InstallSnapshot, Outgoing, Refusal, Reply, Request, Role
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.raft import (
     Configuration,
     InstallSnapshotRequest,
@@ -29,8 +28,7 @@ VERIFIES_MAX = 65536
 HEARTBEATS_IN_FLIGHT_MAX = 8
 
 
-@dataclass(slots=True)
-class Sent:
+class Sent(MutableRecord):
     """An AppendEntries or InstallSnapshot request in flight."""
 
     previous: int
@@ -40,8 +38,7 @@ class Sent:
     size: int = 0
 
 
-@dataclass(slots=True)
-class Peer:
+class Peer(MutableRecord):
     """What a leader knows of another server."""
 
     server: Server
@@ -79,8 +76,7 @@ class Peer:
     leaving_until: float = 0.0
 
 
-@dataclass(slots=True)
-class Ticket:
+class Ticket(MutableRecord):
     """A caller that waits for the entry `index`."""
 
     index: int
@@ -88,8 +84,7 @@ class Ticket:
     size: int
 
 
-@dataclass(slots=True)
-class PreVote:
+class PreVote(MutableRecord):
     """A round of pre-votes for the term after ours. Nothing of it is durable."""
 
     granted: set[str]
@@ -97,8 +92,7 @@ class PreVote:
     """Sequence -> voter's ID, of those whose answers still count."""
 
 
-@dataclass(slots=True)
-class Transfer:
+class Transfer(MutableRecord):
     """A leadership transfer under way. `sequence` is that of the TimeoutNow, 0 before it is sent."""
 
     ticket: int
@@ -109,8 +103,7 @@ class Transfer:
     """Who is asked next if the target is leaving."""
 
 
-@dataclass(slots=True)
-class Installing:
+class Installing(MutableRecord):
     """A received snapshot on its way into the state machine."""
 
     effect: InstallSnapshot
@@ -118,8 +111,7 @@ class Installing:
     given: bool = False
 
 
-@dataclass(slots=True)
-class State:
+class State(MutableRecord):
     """One server's state; `now` arguments are monotonic seconds."""
 
     config: RaftConfig

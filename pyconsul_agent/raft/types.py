@@ -35,10 +35,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import field
 from typing import Protocol
 
-from pyconsul_agent.structs.base import record, value
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.raft import Configuration, LogEntry, RaftRequest, RaftResponse, Server, SnapshotMeta
 
 UNEXPECTED_COMMAND = "unexpected command"
@@ -59,16 +58,14 @@ LEADING = Role.LEADER
 """For what every read asks: in Python 3.11 the member of an enum takes as long to look up as three calls."""
 
 
-@record
-class Refusal:
+class Refusal(Record):
     """A vote that was asked for in `asked_in_term` and not granted by one who is in `term`."""
 
     asked_in_term: int
     term: int
 
 
-@record
-class HardState:
+class HardState(Record):
     """Durable before any vote or answer of that term leaves. `voted_for` is the candidate's address bytes."""
 
     term: int = 0
@@ -76,8 +73,7 @@ class HardState:
     voted_for: bytes = b""
 
 
-@value
-class Request:
+class Request(Record, eq=False):
     """Send `message` to `to`; hand its answer back under `sequence`.
 
     `heartbeat` requests go over a connection of their own, not behind entries. For an InstallSnapshotRequest the
@@ -91,8 +87,7 @@ class Request:
     snapshot_id: str = ""
 
 
-@record
-class Reply:
+class Reply(Record):
     """Answer the incoming request `token`: an error text (empty: none) and the object (None with some errors)."""
 
     token: int
@@ -103,8 +98,7 @@ class Reply:
 Outgoing = Request | Reply
 
 
-@value
-class Answer:
+class Answer(Record, eq=False):
     """The end of a ticket: `error` is None when it succeeded (for a proposal: committed at `index`)."""
 
     ticket: int
@@ -112,8 +106,7 @@ class Answer:
     error: Exception | None = None
 
 
-@record
-class InstallSnapshot:
+class InstallSnapshot(Record):
     """Replace the log and the state machine by the received snapshot that the driver holds under `token`.
 
     Afterwards the stored log is empty and the next entry is `meta.index` + 1. `meta.id` is empty: the driver's store
@@ -126,8 +119,7 @@ class InstallSnapshot:
     """Keep what is replaced (the snapshot before it, entries before its index) until `settle` or `revert`."""
 
 
-@value
-class Ready:
+class Ready(Record, eq=False):
     """One round of effects, in the order told in the module's head."""
 
     before_sync: tuple[Outgoing, ...] = ()
@@ -164,8 +156,7 @@ class Ready:
         )
 
 
-@value
-class Done:
+class Done(Record, eq=False):
     """What the driver has finished: the highest index that is durable, and whether an install succeeded."""
 
     stable_index: int = 0
@@ -178,16 +169,14 @@ class Done:
     """What is there after a `revert`."""
 
 
-@record
-class Event:
+class Event(Record):
     """Something an operator should see; `name` is a log event name, `fields` its values in order."""
 
     name: str
     fields: tuple[tuple[str, object], ...] = ()
 
 
-@record
-class Change:
+class Change(Record):
     """A membership change. `kind`: add_voter, add_nonvoter, demote_voter, remove_server, move_servers.
 
     `previous_index`, if not 0, must be the latest configuration's index.
@@ -201,8 +190,7 @@ class Change:
     vote changes, any number is as safe as one."""
 
 
-@record
-class InitialState:
+class InitialState(Record):
     """What storage held at start."""
 
     hard_state: HardState = HardState()

@@ -8,10 +8,9 @@ it the newest per name. Pure: `now` comes in, events come out.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field
 from typing import TypeVar
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
 
 EffectT = TypeVar("EffectT")
@@ -19,8 +18,7 @@ NAMES_MAX = 8192
 """User event names that wait at one time; what comes beyond it is told at once."""
 
 
-@dataclass(slots=True)
-class _Window:
+class _Window(MutableRecord):
     """When what waits is to be told."""
 
     period_s: float
@@ -50,8 +48,7 @@ class _Window:
         return True
 
 
-@dataclass(slots=True)
-class Coalescer:
+class Coalescer(MutableRecord):
     """Both kinds of events. A period of 0 lets them pass."""
 
     period_s: float = 0.0
@@ -61,8 +58,8 @@ class Coalescer:
     _members: dict[str, MemberEvent] = field(default_factory=dict)
     _told: dict[str, MemberEventKind] = field(default_factory=dict)
     _user: dict[str, list[UserEvent]] = field(default_factory=dict)
-    _member_window: _Window = field(init=False)
-    _user_window: _Window = field(init=False)
+    _member_window: _Window = field(default_factory=lambda: _Window(0.0, 0.0))
+    _user_window: _Window = field(default_factory=lambda: _Window(0.0, 0.0))
 
     def __post_init__(self) -> None:
         self._member_window = _Window(self.period_s, self.quiescent_s)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct
+from pyconsul_agent.structs.base import GoStruct
 
 USER_EVENT_BYTES_SANE = 9 * 1024
 """No configuration allows longer user events."""
@@ -18,8 +18,7 @@ PENDING_QUERIES_MAX = 64
 """Own queries and conflict inquiries that may wait for answers. Ours."""
 
 
-@struct
-class SerfConfig:
+class SerfConfig(GoStruct):
     """Timing and limits of one pool. Spans in seconds."""
 
     pool: str = "lan"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.serf.admission import same_identity
 from pyconsul_agent.serf.effects import NameLost, QueryAnswered, QueryFinished, SerfEffect
 from pyconsul_agent.swim.effects import LogLevel, Node, log_line
@@ -13,8 +13,7 @@ from pyconsul_agent.wire.gossip import Address, address_text
 from pyconsul_agent.wire.serf import decode_conflict
 
 
-@dataclass(slots=True)
-class NameVote:
+class NameVote(MutableRecord):
     """The answers to one `_serf_conflict` query of ours, asked for our own name."""
 
     id: int

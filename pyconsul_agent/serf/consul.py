@@ -6,11 +6,9 @@ Pure functions on members. Protocol: docs/protocol/gossip.md, section 14.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field
 
 from pyconsul_agent import patterns
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.member import OURS, Member, MemberStatus
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
@@ -27,8 +25,7 @@ _NUMBER = patterns.pattern(r"[+-]?[0-9]{1,18}")
 _FEATURE_PREFIX, _SEGMENT_PREFIX = "ft_", "sl_"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentTags:
+class AgentTags(Record, kw_only=True):
     """What both kinds of agent say of themselves. `build` is "<version>:<revision>", the colon is always there."""
 
     datacenter: str
@@ -42,8 +39,7 @@ class AgentTags:
     release: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerTags(AgentTags):
+class ServerTags(AgentTags, kw_only=True):
     """What a server says besides. `wan_join_port` 0: no WAN pool."""
 
     port: int
@@ -107,8 +103,7 @@ def _agent_tags(options: AgentTags, role: str) -> dict[str, str]:
 # --- reading members ----------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerInfo:
+class ServerInfo(Record, kw_only=True):
     """A member that is a server. `address` is its gossip IP, `port` its RPC port, `wan_join_port` 0 when unknown."""
 
     name: str
@@ -225,8 +220,7 @@ def short_name(name: str, datacenter: str) -> str:
 # --- who may join -----------------------------------------------------------------------------------------------------
 
 
-@record
-class LanRules:
+class LanRules(Record):
     """Who may be in the LAN pool of agent `name`. Call it with the list of members that want to merge."""
 
     name: str

@@ -2,54 +2,48 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 from pyconsul_agent.swim.effects import LogLine
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Address
 
 
-@record
-class SendUser:
+class SendUser(Record):
     """Hand `data` to `Swim.send_user`: one message to one place."""
 
     to: Address
     data: bytes
 
 
-@record
-class Reconnect:
+class Reconnect(Record):
     """Try to join a failed member again, quietly."""
 
     name: str
     to: Address
 
 
-@record
-class AppendSnapshot:
+class AppendSnapshot(Record):
     """Append text to the snapshot file; `sync` when it must be on the disk before anything else."""
 
     text: str
     sync: bool = False
 
 
-@record
-class ReplaceSnapshot:
+class ReplaceSnapshot(Record):
     """Replace the snapshot file, atomically."""
 
     text: str
 
 
-@record
-class IntentSent:
+class IntentSent(Record):
     """The broadcast with this ticket has had all its transmissions, or its time was over."""
 
     ticket: int
     timed_out: bool
 
 
-@record
-class QueryReceived:
+class QueryReceived(Record):
     """A query for the application; answer with `Serf.respond`."""
 
     ltime: int
@@ -59,8 +53,7 @@ class QueryReceived:
     source_node: str
 
 
-@record
-class QueryAnswered:
+class QueryAnswered(Record):
     """A node answered a query of ours (`payload`), or only says that it got it (None)."""
 
     id: int
@@ -68,23 +61,20 @@ class QueryAnswered:
     payload: bytes | None
 
 
-@record
-class QueryFinished:
+class QueryFinished(Record):
     """The time for answers to our query is over."""
 
     id: int
 
 
-@record
-class NameLost:
+class NameLost(Record):
     """Most who answered hold another node for the owner of our name (`agreed` of `answers` are for us): stop."""
 
     answers: int
     agreed: int
 
 
-@record
-class KeyringChanged:
+class KeyringChanged(Record):
     """Encrypt with this ring from now on, and keep its file."""
 
     keyring: Keyring

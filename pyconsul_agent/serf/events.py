@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.serf.clock import LamportClock
 from pyconsul_agent.serf.config import EVENT_SLOTS, EVENTS_PER_SLOT_MAX, USER_EVENT_BYTES_SANE
 from pyconsul_agent.serf.effects import SerfEffect
@@ -21,8 +21,7 @@ class UserEventTooLong(ValueError):
     """An event that may not be sent; the text is the original's."""
 
 
-@dataclass(slots=True)
-class _Slot:
+class _Slot(MutableRecord):
     ltime: int
     events: list[EventBody]
 

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Mapping
-from dataclasses import field
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.swim.keyring import Keyring, KeyringError
 from pyconsul_agent.wire.serf import KeyRequest, KeyResponse, decode_as, encode
 
@@ -65,8 +64,7 @@ def fitting(response: KeyResponse, bytes_max: int) -> bytes:
     return data
 
 
-@dataclass(slots=True)
-class KeyOutcome:
+class KeyOutcome(MutableRecord):
     """What the pool answered. Counts are of nodes, per key text; `error` is "" when all of them agreed."""
 
     nodes: int

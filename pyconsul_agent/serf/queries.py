@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.serf import keys
 from pyconsul_agent.serf.clock import LamportClock
 from pyconsul_agent.serf.config import (
@@ -90,14 +89,12 @@ def is_meant(query: Query, name: str, tags: Mapping[str, str]) -> bool:
     return True
 
 
-@dataclass(slots=True)
-class _Slot:
+class _Slot(MutableRecord):
     ltime: int
     ids: list[int]
 
 
-@dataclass(frozen=True, slots=True)
-class OpenQuery:
+class OpenQuery(Record):
     """A query that may be answered once, until `deadline` (monotonic s)."""
 
     query: Query
@@ -144,8 +141,7 @@ class QueryBook:
         return item.query if item is not None and now < item.deadline else None
 
 
-@dataclass(slots=True)
-class _Asked:
+class _Asked(MutableRecord):
     """A query of our own. `seen`: (node, was it an ack)."""
 
     ltime: int

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import parse_server
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
 from pyconsul_agent.wire.known_servers import KnownServer, Memory
 
@@ -21,8 +21,7 @@ SETTLED_S = 600.0
 """A server that has a leader looks no longer than this after its start: whoever is missing then is gone for good."""
 
 
-@record
-class Round:
+class Round(Record):
     """What to do now. `places`: addresses, `ip:port`, where a member of the pool may be; then wait for `pause_s`."""
 
     missing: tuple[KnownServer, ...]

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping
-from dataclasses import field, replace
 from functools import lru_cache
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.serf.clock import LamportClock
 from pyconsul_agent.serf.config import INTENTS_MAX, SerfConfig
 from pyconsul_agent.structs.base import seconds
@@ -63,8 +62,7 @@ class IntentKind(enum.Enum):
     LEAVE = "leave"
 
 
-@dataclass(slots=True)
-class Intent:
+class Intent(MutableRecord):
     """The newest announcement about a name that is no member yet."""
 
     kind: IntentKind
@@ -72,8 +70,7 @@ class Intent:
     seen_at: float
 
 
-@dataclass(slots=True)
-class Record:
+class Record(MutableRecord):
     """A member and what only we know of it. `gone_at` (s) is when it failed or left."""
 
     member: Member
@@ -93,8 +90,7 @@ class LeaveOutcome(enum.Enum):
     REFUTE = 2
 
 
-@dataclass(slots=True)
-class MemberTable:
+class MemberTable(MutableRecord):
     """The member list. `changes` grows until its owner empties it."""
 
     local_name: str

@@ -12,12 +12,12 @@ from typing import TypeVar
 
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.pacing import WakeQueue, paced
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, Record, fill
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.base import Duration, duration, fill, seconds
+from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, QueryMeta, QueryOptions
 from pyconsul_agent.structs.slices import Steps, rows_in
 
@@ -28,8 +28,7 @@ AFTER_RESTORE_S = 60.0
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
-@dataclass(frozen=True, slots=True)
-class Waits:
+class Waits(Record):
     """How long blocking queries wait that do not say (`default_query_time`), and at most (`max_query_time`)."""
 
     default_s: float = 300.0
@@ -46,8 +45,7 @@ def wait_s(options: QueryOptions, draw: random.Random, waits: Waits = USUAL_WAIT
     return wait + draw.random() * wait / JITTER_FRACTION
 
 
-@dataclass(slots=True)
-class Threshold:
+class Threshold(MutableRecord):
     """The index that an answer must pass. Pure: the whole decision whether to go on waiting."""
 
     index: int

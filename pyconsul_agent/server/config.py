@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
 from typing import Any
 
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.runtime.gossip.member import MemberConfig
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.server.request_limits import RequestRates
@@ -18,8 +17,7 @@ from pyconsul_agent.swim.config import WAN, SwimConfig
 from pyconsul_agent.version import REFERENCE, Presented
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryConfig:
+class HistoryConfig(Record, kw_only=True):
     """The limits of the journal of changes, and under which prefixes it keeps the values of keys."""
 
     max_age_s: float
@@ -34,8 +32,7 @@ class HistoryConfig:
         return self.max_value_bytes or self.max_bytes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerConfig(MemberConfig):
+class ServerConfig(MemberConfig, kw_only=True):
     """One server. Addresses are IPs; `wan_port` 0 is no WAN pool; `expect` 1 is the same as `bootstrap`."""
 
     presented: Presented = REFERENCE

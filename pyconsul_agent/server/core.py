@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.env.base import Env
@@ -12,6 +11,7 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.config import RaftConfig
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
@@ -24,14 +24,12 @@ from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.gossip_pools import make_pools
 from pyconsul_agent.server.history.keeping import Keeper
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.methods import HISTORY_HEAD
 from pyconsul_agent.telemetry.instruments import Instruments
 
 
-@record
-class Core:
+class Core(Record):
     """For those who build the parts of a server; a part itself is given the few things of it that it needs."""
 
     config: ServerConfig

@@ -6,13 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import field, replace
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.raft.types import Refusal
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_by_id
@@ -22,8 +21,7 @@ from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 REPORT_INTERVAL_S = 10.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Facts:
+class Facts(Record, kw_only=True):
     """What a diagnosis is made of. `known`: every server of the datacenter that gossip knows, by raft ID."""
 
     own_id: str

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from dataclasses import fields, replace
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
@@ -21,12 +20,13 @@ from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NoLeader, NotLeader, RaftError, RPCError, Unsent
+from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import AsksPeer, decode_call
 from pyconsul_agent.server.seams import AdmitLarge, Endpoint, Guarding
-from pyconsul_agent.structs.base import Duration, duration, record
+from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import PEERING_IMPORTED, Method, Where
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
 from pyconsul_agent.structs.slices import LARGE, rows_in
@@ -57,8 +57,7 @@ class Forwards(Protocol):
         """The reply of a server there. Raises RPCError."""
 
 
-@record
-class _Remote:
+class _Remote(Record):
     """A reply of another server, still encoded."""
 
     body: bytes

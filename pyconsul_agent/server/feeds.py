@@ -16,7 +16,7 @@ from itertools import chain
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.visible import sees_instance
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, Record
 from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.state import acl, health
 from pyconsul_agent.state.catalog import connect_index
@@ -24,7 +24,6 @@ from pyconsul_agent.state.changed_nodes import node_of
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import Steps, mapped
@@ -52,16 +51,14 @@ class TooManyFeeds(RPCError):
     """No more services can be followed."""
 
 
-@record
-class Told:
+class Told(Record):
     """One event that was told. `data` is encoded."""
 
     index: int
     data: bytes
 
 
-@dataclass(slots=True)
-class _Row:
+class _Row(MutableRecord):
     """An instance and its part of an event, encoded once for all readers."""
 
     instance: CheckServiceNode

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata
 from pyconsul_agent.runtime.rpc.grpc_transfer import REQUEST, SUCCESS
 from pyconsul_agent.structs.requests import TransferLeaderRequest

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.kept.peering import NAME, STREAM_STATUS
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata, UnaryMethod
 from pyconsul_agent.server.seams import Remote
 from pyconsul_agent.structs.methods import PEERING_LIST, PEERING_TRUST_BUNDLES, Method

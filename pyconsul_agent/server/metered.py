@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.errors import RPCRateExceeded
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.server.seams import Endpoint

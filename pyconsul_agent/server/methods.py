@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from pyconsul_agent.record import Record
 from pyconsul_agent.server.acl.parts import AccessControl, Family
 from pyconsul_agent.server.blocking import Blocking, Waits
 from pyconsul_agent.server.connect_switch import ConnectSwitch
@@ -39,15 +40,13 @@ from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.leader.standing import Standing
 from pyconsul_agent.server.seams import Endpoint, HTTPCall, Remote
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.version import VersionGate
 
 if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
 
 
-@record
-class Offered:
+class Offered(Record):
     """The methods, and what has a life of its own while this server leads."""
 
     endpoints: list[Endpoint]

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RETRY_ELSEWHERE, RETRY_LATER, RPCError
+from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rate import TokenBucket
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.telemetry.meters import RPCMeter
 from pyconsul_agent.telemetry.sparing import LimitLog
 
@@ -19,8 +19,7 @@ EXEMPT = ("Status.", "Operator.", "ACL.TokenRead", "ACL.PolicyResolve", "ACL.Rol
 """An overloaded cluster stays operable, and load cannot make agents fall back on their ACL down policy."""
 
 
-@record
-class RequestRates:
+class RequestRates(Record):
     """Requests a second; a negative rate is no limit. `mode` is disabled, permissive or enforcing."""
 
     mode: str = "disabled"

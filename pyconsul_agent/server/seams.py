@@ -8,8 +8,8 @@ from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.requests import RPCService
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.observations import Lifetime
@@ -25,8 +25,7 @@ Run = Callable[[Any], Awaitable[Any]]
 """Answers a request."""
 
 
-@record
-class Endpoint:
+class Endpoint(Record):
     """A method as this server offers it. `run` is called after routing, with the request."""
 
     method: Method[Any, Any]

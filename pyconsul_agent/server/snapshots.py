@@ -7,12 +7,12 @@ An archive is judged to its last byte, and its state kept in a scratch file, bef
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
-from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoLeader, NoPathToDatacenter, RaftError, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSource
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.forward import ServerLookup

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from dataclasses import replace
 from typing import NoReturn
 
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -17,6 +16,7 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.kept.imported import has_service
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.dispatch import RESTORING
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from pyconsul_agent.app.compose import START_AGAIN, Agent
@@ -20,6 +19,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.sim.containers import ContainerNetwork
@@ -41,8 +41,7 @@ class Unmet(AssertionError):
     """Something that had to come about did not, within its time."""
 
 
-@dataclass(slots=True)
-class Probes:
+class Probes(MutableRecord):
     """Who wants to know what the agents do. Each is called at once, on the loop, and must not raise."""
 
     elected: list[Callable[[Node, int], None]] = field(default_factory=list)

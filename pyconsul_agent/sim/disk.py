@@ -12,15 +12,15 @@ import os
 import posixpath
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+
+from pyconsul_agent.record import MutableRecord, field
 
 SECTOR_BYTES = 512
 DISK_BYTES = 20 << 30
 TEMPORARY_SUFFIX = ".tmp"
 
 
-@dataclass(eq=False, slots=True)
-class Inode:
+class Inode(MutableRecord, eq=False):
     """A file: what readers see, and what the platter has."""
 
     data: bytearray = field(default_factory=bytearray)
@@ -54,8 +54,7 @@ class Inode:
         self.data = bytearray(self.durable)
 
 
-@dataclass(slots=True)
-class Fault:
+class Fault(MutableRecord):
     """An error to raise at `operation`, one of write, fsync, read, rename, remove, mkdir; on paths with this prefix."""
 
     operation: str

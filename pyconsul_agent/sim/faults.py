@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import Cluster, Node
 from pyconsul_agent.sim.disk import SimDisk
 from pyconsul_agent.sim.raft.storage import RaftDisk
@@ -19,8 +19,7 @@ STOP_TIMEOUT_S = 10.0
 WALL_JUMPS_S = (-86_400.0, -3_600.0, 3_600.0, 86_400.0)
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Fault:
+class Fault(Record, order=True):
     """`kind` befalls `nodes` at `at` seconds after the faults' beginning, for `lasts_s`."""
 
     at: float
@@ -69,8 +68,7 @@ LATE_S = 12.0
 """The last one to stop may stay away for so much longer than all others."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FaultOptions:
+class FaultOptions(Record, kw_only=True):
     """How many and how long. `kinds` maps a fault to its weight."""
 
     span_s: float = 30.0

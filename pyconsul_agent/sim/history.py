@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import MutableRecord, Record, asdict, field
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, SessionRequest
@@ -16,8 +16,7 @@ class Violation(AssertionError):
     """A promise does not hold. The text begins with the invariant's name."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Operation:
+class Operation(MutableRecord, kw_only=True):
     """One request of one client.
 
     `f`: put, cas, delete, get, acquire, release, session, destroy, renew, register, deregister.
@@ -51,8 +50,7 @@ class Operation:
     detail: str = ""
 
 
-@dataclass(slots=True)
-class History:
+class History(MutableRecord):
     """All operations in the order of their beginning."""
 
     operations: list[Operation] = field(default_factory=list)
@@ -66,8 +64,7 @@ class History:
         return sum(operation.outcome == outcome for operation in self.operations)
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(Record):
     """An entry as the first server that applied it saw it. `at` is virtual seconds."""
 
     index: int
@@ -77,8 +74,7 @@ class Applied:
     result: object
 
 
-@dataclass(slots=True)
-class Truth:
+class Truth(MutableRecord):
     """The applied log: the order that everything else is judged by."""
 
     entries: dict[int, Applied] = field(default_factory=dict)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from dataclasses import dataclass
 
 from pyconsul_agent.env.base import Net, open_stream
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.record import Record
 
 RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 
@@ -21,8 +21,7 @@ class NoAnswer(Exception):
         self.sent = sent
 
 
-@dataclass(frozen=True, slots=True)
-class Answer:
+class Answer(Record):
     """Header names are lower case."""
 
     status: int

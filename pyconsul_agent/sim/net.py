@@ -12,10 +12,10 @@ import hashlib
 import random
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from typing import Any
 
 from pyconsul_agent.env.base import Address
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.sim.datagram import SimDatagrams
 from pyconsul_agent.sim.disk import SimDisk
 from pyconsul_agent.sim.host import WILDCARDS, SimHost, is_loopback
@@ -30,8 +30,7 @@ LOOPBACK_LATENCY_S = 0.00003
 DATAGRAM_BYTES_MAX = 65507
 
 
-@dataclass(frozen=True, slots=True)
-class LinkOptions:
+class LinkOptions(Record):
     """One direction between two hosts. Latencies in seconds; the others are probabilities unless their name says so."""
 
     latency_s: float = 0.0005  # median of a log-normal distribution

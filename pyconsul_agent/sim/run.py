@@ -10,10 +10,10 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from pyconsul_agent.env.tasks import together
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.sim.certificates import secure
 from pyconsul_agent.sim.checkers import (
     agreement,
@@ -55,8 +55,7 @@ STEPS_MAX = 3_000_000
 TIME_MAX_S = 3600.0
 
 
-@dataclass(frozen=True, slots=True)
-class Profile:
+class Profile(Record):
     """How long and how hard."""
 
     name: str
@@ -77,8 +76,7 @@ PROFILES = {
 }
 
 
-@dataclass(slots=True)
-class Drawn:
+class Drawn(MutableRecord):
     """Everything that the seed decided beforehand."""
 
     seed: int
@@ -105,8 +103,7 @@ class Drawn:
         return "\n".join([head, *(f"  {fault}" for fault in self.plan)])
 
 
-@dataclass(slots=True)
-class Outcome:
+class Outcome(MutableRecord):
     """How a seed ended."""
 
     seed: int

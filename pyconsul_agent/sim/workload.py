@@ -11,10 +11,10 @@ import base64
 import json
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from urllib.parse import quote
 
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
 from pyconsul_agent.sim.history import History, Operation, Truth
 from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
@@ -26,8 +26,7 @@ GENERAL_EVERY = 5
 """Every so many requests asks to close its connection, and so takes the general path; others may take the fast one."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkloadOptions:
+class WorkloadOptions(Record, kw_only=True):
     """Drawn per seed."""
 
     workers: int = 3

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import Txn, raw, row_id
 from pyconsul_agent.state.table import Table, fold
@@ -39,8 +38,7 @@ BOOTSTRAP = "acl-token-bootstrap"
 BOOTSTRAP_OVER = "ACL bootstrap no longer allowed"
 
 
-@dataclass(frozen=True, slots=True)
-class TokenRules:
+class TokenRules(Record):
     """On what terms tokens are stored."""
 
     compare: bool = False

@@ -7,10 +7,10 @@ of its table, or of what a link leads to if that is higher.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.acl import AUTH_METHODS, BINDING_RULES, BOOTSTRAP, POLICIES, ROLES, TOKENS
 from pyconsul_agent.state.store import Store, raw, row_id, uuid_key
 from pyconsul_agent.state.table import Table, fold

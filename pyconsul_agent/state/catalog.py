@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, protocol_of
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
 from pyconsul_agent.state.store import ServiceRow, Store, Tables, node_prefix, raw

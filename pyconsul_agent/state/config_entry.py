@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state import gateway, splits, virtual_ip
 from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
 from pyconsul_agent.state.discovery_chain import (

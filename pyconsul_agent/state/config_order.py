@@ -8,9 +8,9 @@ first and written again at the end. The order is tried on a scratch copy, so not
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import config_kinds as kinds

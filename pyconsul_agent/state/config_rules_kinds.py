@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_rules_later import PORT_MAX, Problems, raise_first, tls_problems, together
 from pyconsul_agent.state.problems import HTTP_METHODS, is_domain_name, meta_problems
 from pyconsul_agent.structs import config_api_gateway as api

@@ -6,9 +6,9 @@ Rows only: `server/ca` makes the certificates.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import SINGLETON, Store, Txn, raw
 from pyconsul_agent.state.watch import WatchSet

@@ -8,13 +8,12 @@ Raises RPCError in the original's words where the entries contradict each other.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field, replace
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.state.config_rules import HASH_BASED, normalized_weight, single
-from pyconsul_agent.structs.base import Duration, record
+from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, TransparentProxyConfig
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_routing import (
@@ -55,8 +54,7 @@ FLATTENING_MAX = 10_000
 """Splits of one splitter after splitters behind it have been folded in; more are refused."""
 
 
-@dataclass(slots=True)
-class ChainEntries:
+class ChainEntries(MutableRecord):
     """What a chain is made of, by service name as `key` makes it."""
 
     routers: dict[str, ServiceRouterConfigEntry] = field(default_factory=dict)
@@ -71,8 +69,7 @@ def key(service: str) -> str:
     return service.lower()
 
 
-@record
-class Evaluation:
+class Evaluation(Record):
     """For where a chain is compiled, and what of it is overridden."""
 
     service: str
@@ -97,8 +94,7 @@ def compile_chain(asked: Evaluation, entries: ChainEntries) -> CompiledDiscovery
     return _Compiler(asked, entries).compile()
 
 
-@dataclass(slots=True)
-class _Node:
+class _Node(MutableRecord):
     """A node under construction."""
 
     type: str

@@ -9,8 +9,8 @@ of writes, and a registration replaces the link of a service that the entry name
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import MeshLink, ServiceRow, Tables, Txn, service_key
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join

@@ -8,10 +8,10 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.problems import (
     META_KEY_MAX,
     META_PAIRS_MAX,

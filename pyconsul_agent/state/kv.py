@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import Store, Tombstone, Txn, uuid_key
 from pyconsul_agent.state.table import prefix_end
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.base import changed
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.session import Session
@@ -113,7 +113,7 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True) -> DirEntry:
         modify_index=txn.index,
     )
     if existing is not None and _same(existing, row):
-        return changed(row, modify_index=existing.modify_index)
+        return replace(row, modify_index=existing.modify_index)
     txn.put(txn.tables.kvs, row.key, row)
     txn.set_index(KVS)
     return row
@@ -208,7 +208,7 @@ def lock(txn: Txn, entry: DirEntry) -> DirEntry | None:
         count = existing.lock_index
     else:
         return None
-    return put(txn, changed(entry, lock_index=count), keep_session=False)
+    return put(txn, replace(entry, lock_index=count), keep_session=False)
 
 
 def unlock(txn: Txn, entry: DirEntry) -> DirEntry | None:
@@ -218,7 +218,7 @@ def unlock(txn: Txn, entry: DirEntry) -> DirEntry | None:
     existing = txn.tables.kvs.get(entry.key)
     if existing is None or existing.session != entry.session:
         return None
-    return put(txn, changed(entry, session="", lock_index=existing.lock_index), keep_session=False)
+    return put(txn, replace(entry, session="", lock_index=existing.lock_index), keep_session=False)
 
 
 def _bury(txn: Txn, key: bytes) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES
 from pyconsul_agent.state.service_config import resolve
 from pyconsul_agent.state.store import Store

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, TypeVar, cast
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import Table
 

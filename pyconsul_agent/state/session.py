@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store, Txn, check_key, row_id, session_checks, uuid_key
 from pyconsul_agent.state.table import fold

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from dataclasses import field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.patterns import pattern
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.recorder import Cleared, Recorder, Replaced
 from pyconsul_agent.state.table import Table, fold, join
 from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
-from pyconsul_agent.structs.base import Duration, record, seconds
+from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.config_kinds import ConfigEntry, related_services
 from pyconsul_agent.structs.coordinate import Coordinate
@@ -51,24 +51,21 @@ _KV_INDEXES = frozenset({b"kvs", b"tombstones"})
 _NOT_OF_KV = frozenset({"nodes", "services", "checks", "coordinates", INDEX_TABLE})
 
 
-@record
-class ServiceRow:
+class ServiceRow(Record):
     """An instance of a service on a node."""
 
     node: str
     service: NodeService
 
 
-@record
-class Tombstone:
+class Tombstone(Record):
     """What is left of a deleted key (or of all keys with a prefix)."""
 
     key: bytes
     index: int
 
 
-@record
-class OpaqueRecord:
+class OpaqueRecord(Record):
     """A snapshot record of a kind that this server carries but does not serve: type byte and msgpack value."""
 
     kind: int
@@ -150,8 +147,7 @@ def connect_names(row: ServiceRow) -> tuple[bytes, ...]:
     return (fold(row.service.service),) if row.service.connect.native else ()
 
 
-@record
-class MeshLink:
+class MeshLink(Record):
     """That a service (or an ingress gateway) reaches another. `instances` are the proxies that say so."""
 
     upstream: str
@@ -310,8 +306,7 @@ _BULK_PART = 64
 """A deletion in bulk rebuilds its table, which pays from this part of the rows on."""
 
 
-@record
-class Image:
+class Image(Record):
     """A frozen copy of all rows, cheap to take; may be written out by another thread."""
 
     rows: dict[str, dict[bytes, Any]] = field(default_factory=dict)

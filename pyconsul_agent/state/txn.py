@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import intention, kv, registration, splits
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import Txn, check_key, row_id, service_key
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.base import changed, record
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.slices import Steps, mapped
@@ -32,8 +32,7 @@ from pyconsul_agent.structs.txn import (
 GET_OR_EMPTY = "get-or-empty"
 
 
-@record
-class Outcome:
+class Outcome(Record):
     """The rows that the operations gave, or their errors. Only the server that answers makes results of the rows."""
 
     rows: Sequence[TxnResult | DirEntry]
@@ -94,14 +93,14 @@ def _kv(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
     if op.verb == "get-tree":
         return txn.tables.kvs.scan(op.dir_ent.key)
     if op.verb == GET_OR_EMPTY:
-        return [txn.tables.kvs.get(op.dir_ent.key) or changed(op.dir_ent, value=None)]
+        return [txn.tables.kvs.get(op.dir_ent.key) or replace(op.dir_ent, value=None)]
     verb = _KV_VERBS.get(op.verb)
     if verb is None:
         raise RPCError(f'unknown KV verb "{op.verb}"')
     row = verb(txn, op.dir_ent)
     if row is None:
         return []
-    return [row if op.verb == "get" else changed(row, value=None)]
+    return [row if op.verb == "get" else replace(row, value=None)]
 
 
 def _kv_delete(txn: Txn, entry: DirEntry) -> None:

@@ -5,9 +5,8 @@ No command carries the address. Each server works it out, so the order of assign
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import ServiceRow, Store, Tables, Txn, kind_index, service_index, service_key
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join

@@ -10,9 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 
 WATCHES_PER_READ_MAX = 2048
 """A read that looks at more keys of a table than this watches the table instead."""
@@ -27,8 +26,7 @@ WATCHED_INDEXES = {"services": ("name", "connect"), "checks": ("service", "statu
 """Secondary indexes by table. A commit touches their keys too, as rows of `<table>.<index>`."""
 
 
-@dataclass(slots=True)
-class WatchSet:
+class WatchSet(MutableRecord):
     """What one read looked at. Filled by the query functions of this package."""
 
     rows: set[Touch] = field(default_factory=set)
@@ -63,8 +61,7 @@ class WatchSet:
         self.prefixes |= other.prefixes
 
 
-@dataclass(slots=True)
-class Changes:
+class Changes(MutableRecord):
     """What one commit touched."""
 
     index: int

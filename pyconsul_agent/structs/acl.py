@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 
 
-@struct
-class ACL:
+class ACL(GoStruct):
     """Consul's `ACL`."""
 
     id: str = wire("ID", default="", secret=True)
@@ -20,55 +19,48 @@ class ACL:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLTokenPolicyLink:
+class ACLTokenPolicyLink(GoStruct):
     """Consul's `ACLTokenPolicyLink`."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
 
 
-@struct
-class ACLTokenRoleLink:
+class ACLTokenRoleLink(GoStruct):
     """Consul's `ACLTokenRoleLink`."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
 
 
-@struct
-class ACLRolePolicyLink:
+class ACLRolePolicyLink(GoStruct):
     """Consul's `ACLRolePolicyLink`."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
 
 
-@struct
-class ACLServiceIdentity:
+class ACLServiceIdentity(GoStruct):
     """Consul's `ACLServiceIdentity`."""
 
     service_name: str = wire("ServiceName", default="")
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None, json_omit=True)
 
 
-@struct
-class ACLNodeIdentity:
+class ACLNodeIdentity(GoStruct):
     """Consul's `ACLNodeIdentity`."""
 
     node_name: str = wire("NodeName", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
-class ACLTemplatedPolicyVariables:
+class ACLTemplatedPolicyVariables(GoStruct):
     """Consul's `ACLTemplatedPolicyVariables` (1.17)."""
 
     name: str = wire("Name", default="", json="name")
 
 
-@struct
-class ACLTemplatedPolicy:
+class ACLTemplatedPolicy(GoStruct):
     """Consul's `ACLTemplatedPolicy` (1.17)."""
 
     template_name: str = wire("TemplateName", default="")
@@ -81,8 +73,7 @@ class ACLTemplatedPolicy:
         return "" if self.template_variables is None else self.template_variables.name
 
 
-@struct
-class ACLToken:
+class ACLToken(GoStruct):
     """Consul's `ACLToken`."""
 
     accessor_id: str = wire("AccessorID", default="")
@@ -105,8 +96,7 @@ class ACLToken:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLTokenListStub:
+class ACLTokenListStub(GoStruct):
     """Consul's `ACLTokenListStub`."""
 
     accessor_id: str = wire("AccessorID", default="")
@@ -127,8 +117,7 @@ class ACLTokenListStub:
     legacy: bool = wire("Legacy", default=False, json_omit=True)
 
 
-@struct
-class ACLPolicy:
+class ACLPolicy(GoStruct):
     """Consul's `ACLPolicy`."""
 
     id: str = wire("ID", default="")
@@ -142,8 +131,7 @@ class ACLPolicy:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLPolicyListStub:
+class ACLPolicyListStub(GoStruct):
     """Consul's `ACLPolicyListStub`."""
 
     id: str = wire("ID", default="")
@@ -155,8 +143,7 @@ class ACLPolicyListStub:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLRole:
+class ACLRole(GoStruct):
     """Consul's `ACLRole`."""
 
     id: str = wire("ID", default="")
@@ -171,8 +158,7 @@ class ACLRole:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLBindingRule:
+class ACLBindingRule(GoStruct):
     """Consul's `ACLBindingRule`."""
 
     id: str = wire("ID", default="")
@@ -186,8 +172,7 @@ class ACLBindingRule:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLAuthMethod:
+class ACLAuthMethod(GoStruct):
     """Consul's `ACLAuthMethod`."""
 
     name: str = wire("Name", default="")
@@ -201,8 +186,7 @@ class ACLAuthMethod:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ACLAuthMethodListStub:
+class ACLAuthMethodListStub(GoStruct):
     """Consul's `ACLAuthMethodListStub`."""
 
     name: str = wire("Name", default="")

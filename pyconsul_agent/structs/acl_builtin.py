@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy
 
 RESERVED_IDS = "00000000-0000-0000-0000-0000000000"

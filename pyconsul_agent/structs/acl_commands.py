@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 
 
-@struct
-class ACLTokenBatchSetRequest:
+class ACLTokenBatchSetRequest(GoStruct):
     """Consul's `ACLTokenBatchSetRequest`."""
 
     tokens: tuple[ACLToken, ...] | None = wire("Tokens", default=None)
@@ -17,73 +16,63 @@ class ACLTokenBatchSetRequest:
     from_replication: bool = wire("FromReplication", default=False)
 
 
-@struct
-class ACLTokenBatchDeleteRequest:
+class ACLTokenBatchDeleteRequest(GoStruct):
     """Consul's `ACLTokenBatchDeleteRequest`."""
 
     token_ids: tuple[str, ...] | None = wire("TokenIDs", default=None)
 
 
-@struct
-class ACLTokenBootstrapRequest:
+class ACLTokenBootstrapRequest(GoStruct):
     """Consul's `ACLTokenBootstrapRequest`."""
 
     token: ACLToken = wire("Token", default=ACLToken())
     reset_index: int = wire("ResetIndex", default=0)
 
 
-@struct
-class ACLPolicyBatchSetRequest:
+class ACLPolicyBatchSetRequest(GoStruct):
     """Consul's `ACLPolicyBatchSetRequest`."""
 
     policies: tuple[ACLPolicy, ...] | None = wire("Policies", default=None)
 
 
-@struct
-class ACLPolicyBatchDeleteRequest:
+class ACLPolicyBatchDeleteRequest(GoStruct):
     """Consul's `ACLPolicyBatchDeleteRequest`."""
 
     policy_ids: tuple[str, ...] | None = wire("PolicyIDs", default=None)
 
 
-@struct
-class ACLRoleBatchSetRequest:
+class ACLRoleBatchSetRequest(GoStruct):
     """Consul's `ACLRoleBatchSetRequest`."""
 
     roles: tuple[ACLRole, ...] | None = wire("Roles", default=None)
     allow_missing_links: bool = wire("AllowMissingLinks", default=False)
 
 
-@struct
-class ACLRoleBatchDeleteRequest:
+class ACLRoleBatchDeleteRequest(GoStruct):
     """Consul's `ACLRoleBatchDeleteRequest`."""
 
     role_ids: tuple[str, ...] | None = wire("RoleIDs", default=None)
 
 
-@struct
-class ACLBindingRuleBatchSetRequest:
+class ACLBindingRuleBatchSetRequest(GoStruct):
     """Consul's `ACLBindingRuleBatchSetRequest`."""
 
     binding_rules: tuple[ACLBindingRule, ...] | None = wire("BindingRules", default=None)
 
 
-@struct
-class ACLBindingRuleBatchDeleteRequest:
+class ACLBindingRuleBatchDeleteRequest(GoStruct):
     """Consul's `ACLBindingRuleBatchDeleteRequest`."""
 
     binding_rule_ids: tuple[str, ...] | None = wire("BindingRuleIDs", default=None)
 
 
-@struct
-class ACLAuthMethodBatchSetRequest:
+class ACLAuthMethodBatchSetRequest(GoStruct):
     """Consul's `ACLAuthMethodBatchSetRequest`."""
 
     auth_methods: tuple[ACLAuthMethod, ...] | None = wire("AuthMethods", default=None)
 
 
-@struct
-class ACLAuthMethodBatchDeleteRequest:
+class ACLAuthMethodBatchDeleteRequest(GoStruct):
     """Consul's `ACLAuthMethodBatchDeleteRequest`."""
 
     auth_method_names: tuple[str, ...] | None = wire("AuthMethodNames", default=None)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 
 
-@struct
-class JWTConfig:
+class JWTConfig(GoStruct):
     """The `Config` of an auth method of type `jwt`."""
 
     jwt_supported_algs: tuple[str, ...] | None = wire("JWTSupportedAlgs", default=None)
@@ -26,8 +25,7 @@ class JWTConfig:
     clock_skew_leeway: int = wire("ClockSkewLeeway", default=0)
 
 
-@struct
-class KubernetesConfig:
+class KubernetesConfig(GoStruct):
     """The `Config` of an auth method of type `kubernetes`."""
 
     host: str = wire("Host", default="")
@@ -35,16 +33,14 @@ class KubernetesConfig:
     service_account_jwt: str = wire("ServiceAccountJWT", default="")
 
 
-@struct
-class JWTFields:
+class JWTFields(GoStruct):
     """What selectors may ask of a JWT."""
 
     value: Mapping[str, str] | None = wire("value", default=None)
     list: Mapping[str, tuple[str, ...]] | None = wire("list", default=None)
 
 
-@struct
-class ServiceAccount:
+class ServiceAccount(GoStruct):
     """Who a pod runs as."""
 
     namespace: str = wire("namespace", default="")
@@ -52,8 +48,7 @@ class ServiceAccount:
     uid: str = wire("uid", default="")
 
 
-@struct
-class KubernetesFields:
+class KubernetesFields(GoStruct):
     """What selectors may ask of a service account."""
 
     service_account: ServiceAccount = wire("serviceaccount", default=ServiceAccount())

@@ -16,11 +16,10 @@ from pyconsul_agent.structs.acl import (
     ACLTokenListStub,
 )
 from pyconsul_agent.structs.acl_rules import ParsedPolicy
-from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 
 
-@struct
 class ACLAuthMethodDeleteRequest(WriteRequest):
     """Consul's `ACLAuthMethodDeleteRequest`."""
 
@@ -28,7 +27,6 @@ class ACLAuthMethodDeleteRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLAuthMethodGetRequest(QueryOptions):
     """Consul's `ACLAuthMethodGetRequest`."""
 
@@ -36,28 +34,24 @@ class ACLAuthMethodGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLAuthMethodListRequest(QueryOptions):
     """Consul's `ACLAuthMethodListRequest`."""
 
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLAuthMethodListResponse(QueryMeta):
     """Consul's `ACLAuthMethodListResponse`."""
 
     auth_methods: tuple[ACLAuthMethodListStub, ...] | None = wire("AuthMethods", default=None)
 
 
-@struct
 class ACLAuthMethodResponse(QueryMeta):
     """Consul's `ACLAuthMethodResponse`."""
 
     auth_method: ACLAuthMethod | None = wire("AuthMethod", default=None)
 
 
-@struct
 class ACLAuthMethodSetRequest(WriteRequest):
     """Consul's `ACLAuthMethodSetRequest`."""
 
@@ -65,8 +59,7 @@ class ACLAuthMethodSetRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
-class ACLAuthorizationRequest:
+class ACLAuthorizationRequest(GoStruct):
     """Consul's `ACLAuthorizationRequest`."""
 
     resource: str = wire("Resource", default="")
@@ -74,8 +67,7 @@ class ACLAuthorizationRequest:
     access: str = wire("Access", default="")
 
 
-@struct
-class ACLAuthorizationResponse:
+class ACLAuthorizationResponse(GoStruct):
     """Consul's `ACLAuthorizationResponse`."""
 
     resource: str = wire("Resource", default="")
@@ -84,7 +76,6 @@ class ACLAuthorizationResponse:
     allow: bool = wire("Allow", default=False)
 
 
-@struct
 class ACLBindingRuleDeleteRequest(WriteRequest):
     """Consul's `ACLBindingRuleDeleteRequest`."""
 
@@ -92,7 +83,6 @@ class ACLBindingRuleDeleteRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLBindingRuleGetRequest(QueryOptions):
     """Consul's `ACLBindingRuleGetRequest`."""
 
@@ -100,7 +90,6 @@ class ACLBindingRuleGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLBindingRuleListRequest(QueryOptions):
     """Consul's `ACLBindingRuleListRequest`."""
 
@@ -108,21 +97,18 @@ class ACLBindingRuleListRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLBindingRuleListResponse(QueryMeta):
     """Consul's `ACLBindingRuleListResponse`."""
 
     binding_rules: tuple[ACLBindingRule, ...] | None = wire("BindingRules", default=None)
 
 
-@struct
 class ACLBindingRuleResponse(QueryMeta):
     """Consul's `ACLBindingRuleResponse`."""
 
     binding_rule: ACLBindingRule | None = wire("BindingRule", default=None)
 
 
-@struct
 class ACLBindingRuleSetRequest(WriteRequest):
     """Consul's `ACLBindingRuleSetRequest`."""
 
@@ -130,21 +116,18 @@ class ACLBindingRuleSetRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
-class ACLBootstrapParams:
+class ACLBootstrapParams(GoStruct):
     """The body of `/v1/acl/bootstrap`; before 1.13 there was none."""
 
     bootstrap_secret: str = wire("BootstrapSecret", default="")
 
 
-@struct
-class AgentToken:
+class AgentToken(GoStruct):
     """The body of `/v1/agent/token/`."""
 
     token: str = wire("Token", default="")
 
 
-@struct
 class ACLInitialTokenBootstrapRequest(QueryOptions):
     """Consul's struct of that name, of 1.13: before, it was a `DCSpecificRequest`, which reads the same."""
 
@@ -152,8 +135,7 @@ class ACLInitialTokenBootstrapRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
-class ACLLoginParams:
+class ACLLoginParams(GoStruct):
     """Consul's `ACLLoginParams`."""
 
     auth_method: str = wire("AuthMethod", default="")
@@ -161,7 +143,6 @@ class ACLLoginParams:
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
 
 
-@struct
 class ACLLoginRequest(WriteRequest):
     """Consul's `ACLLoginRequest`."""
 
@@ -169,14 +150,12 @@ class ACLLoginRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLLogoutRequest(WriteRequest):
     """Consul's `ACLLogoutRequest`."""
 
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLPolicyBatchGetRequest(QueryOptions):
     """Consul's `ACLPolicyBatchGetRequest`."""
 
@@ -184,14 +163,12 @@ class ACLPolicyBatchGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLPolicyBatchResponse(QueryMeta):
     """Consul's `ACLPolicyBatchResponse`."""
 
     policies: tuple[ACLPolicy, ...] | None = wire("Policies", default=None)
 
 
-@struct
 class ACLPolicyDeleteRequest(WriteRequest):
     """Consul's `ACLPolicyDeleteRequest`."""
 
@@ -199,7 +176,6 @@ class ACLPolicyDeleteRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLPolicyGetRequest(QueryOptions):
     """Consul's `ACLPolicyGetRequest`."""
 
@@ -208,21 +184,18 @@ class ACLPolicyGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLPolicyListRequest(QueryOptions):
     """Consul's `ACLPolicyListRequest`."""
 
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLPolicyListResponse(QueryMeta):
     """Consul's `ACLPolicyListResponse`."""
 
     policies: tuple[ACLPolicyListStub, ...] | None = wire("Policies", default=None)
 
 
-@struct
 class ACLPolicyResolveLegacyRequest(QueryOptions):
     """Consul's `ACLPolicyResolveLegacyRequest`."""
 
@@ -231,7 +204,6 @@ class ACLPolicyResolveLegacyRequest(QueryOptions):
     etag: str = wire("ETag", default="")
 
 
-@struct
 class ACLPolicyResolveLegacyResponse(QueryMeta):
     """Consul's `ACLPolicyResolveLegacyResponse`."""
 
@@ -241,14 +213,12 @@ class ACLPolicyResolveLegacyResponse(QueryMeta):
     ttl: Duration = wire("TTL", default=Duration(0))
 
 
-@struct
 class ACLPolicyResponse(QueryMeta):
     """Consul's `ACLPolicyResponse`."""
 
     policy: ACLPolicy | None = wire("Policy", default=None)
 
 
-@struct
 class ACLPolicySetRequest(WriteRequest):
     """Consul's `ACLPolicySetRequest`."""
 
@@ -256,8 +226,7 @@ class ACLPolicySetRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
-class ACLReplicationStatus:
+class ACLReplicationStatus(GoStruct):
     """Consul's `ACLReplicationStatus`."""
 
     enabled: bool = wire("Enabled", default=False)
@@ -272,7 +241,6 @@ class ACLReplicationStatus:
     last_error_message: str = later("LastErrorMessage", default="")
 
 
-@struct
 class ACLRequest(WriteRequest):
     """Consul's `ACLRequest`."""
 
@@ -281,7 +249,6 @@ class ACLRequest(WriteRequest):
     acl: ACL = wire("ACL", default=ACL())
 
 
-@struct
 class ACLRoleBatchGetRequest(QueryOptions):
     """Consul's `ACLRoleBatchGetRequest`."""
 
@@ -289,14 +256,12 @@ class ACLRoleBatchGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLRoleBatchResponse(QueryMeta):
     """Consul's `ACLRoleBatchResponse`."""
 
     roles: tuple[ACLRole, ...] | None = wire("Roles", default=None)
 
 
-@struct
 class ACLRoleDeleteRequest(WriteRequest):
     """Consul's `ACLRoleDeleteRequest`."""
 
@@ -304,7 +269,6 @@ class ACLRoleDeleteRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLRoleGetRequest(QueryOptions):
     """Consul's `ACLRoleGetRequest`."""
 
@@ -313,7 +277,6 @@ class ACLRoleGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLRoleListRequest(QueryOptions):
     """Consul's `ACLRoleListRequest`."""
 
@@ -321,21 +284,18 @@ class ACLRoleListRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLRoleListResponse(QueryMeta):
     """Consul's `ACLRoleListResponse`."""
 
     roles: tuple[ACLRole, ...] | None = wire("Roles", default=None)
 
 
-@struct
 class ACLRoleResponse(QueryMeta):
     """Consul's `ACLRoleResponse`."""
 
     role: ACLRole | None = wire("Role", default=None)
 
 
-@struct
 class ACLRoleSetRequest(WriteRequest):
     """Consul's `ACLRoleSetRequest`."""
 
@@ -343,7 +303,6 @@ class ACLRoleSetRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLSpecificRequest(QueryOptions):
     """Consul's `ACLSpecificRequest`."""
 
@@ -351,7 +310,6 @@ class ACLSpecificRequest(QueryOptions):
     acl: str = wire("ACL", default="", secret=True)
 
 
-@struct
 class ACLTokenBatchGetRequest(QueryOptions):
     """Consul's `ACLTokenBatchGetRequest`."""
 
@@ -359,7 +317,6 @@ class ACLTokenBatchGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLTokenBatchResponse(QueryMeta):
     """Consul's `ACLTokenBatchResponse`."""
 
@@ -368,7 +325,6 @@ class ACLTokenBatchResponse(QueryMeta):
     removed: bool = wire("Removed", default=False)
 
 
-@struct
 class ACLTokenDeleteRequest(WriteRequest):
     """Consul's `ACLTokenDeleteRequest`."""
 
@@ -381,7 +337,6 @@ BY_ACCESSOR = "accessor"
 """How a request names a token: its `token_id_type`."""
 
 
-@struct
 class ACLTokenGetRequest(QueryOptions):
     """Consul's `ACLTokenGetRequest`."""
 
@@ -391,7 +346,6 @@ class ACLTokenGetRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLTokenListRequest(QueryOptions):
     """Consul's `ACLTokenListRequest`."""
 
@@ -403,14 +357,12 @@ class ACLTokenListRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ACLTokenListResponse(QueryMeta):
     """Consul's `ACLTokenListResponse`."""
 
     tokens: tuple[ACLTokenListStub, ...] | None = wire("Tokens", default=None)
 
 
-@struct
 class ACLTokenResponse(QueryMeta):
     """Consul's `ACLTokenResponse`."""
 
@@ -424,7 +376,6 @@ class ACLTokenResponse(QueryMeta):
     resolved_by_agent: str = later("ResolvedByAgent", default="")
 
 
-@struct
 class ACLTokenSetRequest(WriteRequest):
     """Consul's `ACLTokenSetRequest`."""
 
@@ -433,14 +384,12 @@ class ACLTokenSetRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class IndexedACLs(QueryMeta):
     """Consul's `IndexedACLs`."""
 
     acls: tuple[ACL, ...] | None = wire("ACLs", default=None)
 
 
-@struct
 class RemoteACLAuthorizationRequest(QueryOptions):
     """Consul's `RemoteACLAuthorizationRequest`."""
 

@@ -2,51 +2,45 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 
 
-@struct
-class AgentRule:
+class AgentRule(GoStruct):
     """Consul's `acl.AgentRule`."""
 
     node: str = wire("Node", default="")
     policy: str = wire("Policy", default="")
 
 
-@struct
-class EventRule:
+class EventRule(GoStruct):
     """Consul's `acl.EventRule`."""
 
     event: str = wire("Event", default="")
     policy: str = wire("Policy", default="")
 
 
-@struct
-class KeyRule:
+class KeyRule(GoStruct):
     """Consul's `acl.KeyRule`."""
 
     prefix: str = wire("Prefix", default="")
     policy: str = wire("Policy", default="")
 
 
-@struct
-class NodeRule:
+class NodeRule(GoStruct):
     """Consul's `acl.NodeRule`."""
 
     name: str = wire("Name", default="")
     policy: str = wire("Policy", default="")
 
 
-@struct
-class PreparedQueryRule:
+class PreparedQueryRule(GoStruct):
     """Consul's `acl.PreparedQueryRule`."""
 
     prefix: str = wire("Prefix", default="")
     policy: str = wire("Policy", default="")
 
 
-@struct
-class ServiceRule:
+class ServiceRule(GoStruct):
     """Consul's `acl.ServiceRule`."""
 
     name: str = wire("Name", default="")
@@ -54,16 +48,14 @@ class ServiceRule:
     intentions: str = wire("Intentions", default="")
 
 
-@struct
-class SessionRule:
+class SessionRule(GoStruct):
     """Consul's `acl.SessionRule`."""
 
     node: str = wire("Node", default="")
     policy: str = wire("Policy", default="")
 
 
-@struct
-class ParsedPolicy:
+class ParsedPolicy(GoStruct):
     """Consul's `acl.Policy`."""
 
     id: str = wire("ID", default="")

@@ -1,4 +1,4 @@
-"""What every struct is made of: the field helper and the few Go types that Python has no equal for.
+"""`GoStruct`, the declaration of its fields, and the few Go types that Python has no equal for.
 
 A struct field is declared once as `name: type = wire("GoName", default)`. The Go name is its spelling on the wire
 (msgpack and, unless the JSON codec says otherwise, JSON); declaration order is Go's, which is the order of JSON.
@@ -18,8 +18,9 @@ Types and their zero values, as Go has them:
 | a struct / `struct | None`     | T / *T                     | T() / `None` |
 | `Any`                          | interface{}                | `None` |
 
-Files and HTTP bodies that users write are read into the same fields (`wire.mapstructure`, `wire.gojson_reader`). The
-key in files is the attribute's name, the name in bodies is the Go name. Where that is not all, the field says so:
+Files and HTTP bodies that users write are read into the same fields (`wire.go.mapstructure` and
+`wire.go.gojson_reader`). The key in files is the attribute's name, the name in bodies is the Go name.
+Where that is not all, the field says so:
 
 | metadata      | meaning                                                                                     |
 |---------------|---------------------------------------------------------------------------------------------|
@@ -35,13 +36,12 @@ Text from the wire that is not UTF-8 is carried by the `surrogateescape` error h
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import Field, field, fields
 from functools import cache
 from importlib import import_module
 from operator import attrgetter
 from typing import Any, NewType, TypeVar, cast, dataclass_transform
 
-from pyconsul_agent.records import compile_function, dataclass
+from pyconsul_agent.record import Field, Record, field, fields
 
 Duration = NewType("Duration", int)
 """A span of time in whole nanoseconds, as Go's time.Duration travels."""
@@ -68,14 +68,7 @@ def seconds(value: int) -> float:
     return value / NANOSECONDS_PER_SECOND
 
 
-@dataclass_transform(frozen_default=True)
-def _instant(cls: type[ClassT]) -> type[ClassT]:
-    """A dataclass that is frozen to the type checker only, for the reason that `struct` gives."""
-    return dataclass(slots=True, unsafe_hash=True)(cls)
-
-
-@_instant
-class GoTime:
+class GoTime(Record):
     """An instant: unix seconds, nanoseconds within it, and the zone offset in minutes that Go writes (-1 is UTC).
 
     The default is Go's zero time, 0001-01-01T00:00:00Z.
@@ -103,7 +96,7 @@ def unix_ns(when: GoTime) -> int:
 
 def wire(name: str, default: Any, **more: Any) -> Any:
     """Declare a struct field: its Go name, its zero value, and what codecs may want to know of it."""
-    return field(default=default, metadata={"wire": name, **more})
+    return field(default=default, repr=not more.get("secret"), metadata={"wire": name, **more})
 
 
 def later(name: str, default: Any, **more: Any) -> Any:
@@ -112,34 +105,11 @@ def later(name: str, default: Any, **more: Any) -> Any:
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(wire, later))
-def struct(cls: type[ClassT]) -> type[ClassT]:
-    """A frozen, slotted, keyword-only dataclass.
-
-    That it is frozen is checked by the type checker, not at run time: an instance of a real frozen dataclass costs
-    twice as much (every field goes through `object.__setattr__`). Structs are hashable because they never change.
-    """
-    return _with_shared_methods(dataclass(slots=True, kw_only=True, repr=False, eq=False)(cls))
+class GoStruct(Record, kw_only=True):
+    """A struct that travels or is stored: frozen, with keyword-only fields that `wire` and `later` declare."""
 
 
-@dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def record(cls: type[ClassT]) -> type[ClassT]:
-    """As `struct`, with positional fields."""
-    return _with_shared_methods(dataclass(slots=True, repr=False, eq=False)(cls))
-
-
-def _with_shared_methods(cls: type[ClassT]) -> type[ClassT]:
-    made: Any = cls
-    made.__repr__, made.__eq__, made.__hash__ = _shown, _equal, _hashed
-    return cls
-
-
-@dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def value(cls: type[ClassT]) -> type[ClassT]:
-    """As `record`, for what is compared by identity."""
-    return dataclass(slots=True, eq=False)(cls)
-
-
-def written_if(field_: Field[Any], hint: Any, mark: str) -> str:
+def written_if(field_: Field, hint: Any, mark: str) -> str:
     """For compiled codecs: the condition on `value` under which a field is written; empty if it always is."""
     if field_.metadata.get("omit_true"):
         return f"value.{field_.name} is not True"
@@ -149,40 +119,16 @@ def written_if(field_: Field[Any], hint: Any, mark: str) -> str:
     return f"value.{field_.name} is not None" if empty_counts else f"value.{field_.name}"
 
 
-def fill(new: Any, **fields_: Any) -> None:
-    """Set fields of a struct that was just made and that nobody else has seen; a third of the time of `replace`."""
-    for name, item in fields_.items():
-        setattr(new, name, item)
-
-
-def changed(old: ClassT, **fields_: Any) -> ClassT:
-    """`dataclasses.replace` for a struct on the path of every request, in a fifth of its time."""
-    kind: Any = type(old)
-    new: ClassT = _copier(kind)(old)
-    for name, item in fields_.items():
-        setattr(new, name, item)
-    return new
-
-
 def converted(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
     """A struct of type `form` with `fields_`, and else with the fields of `source` that have the same names."""
     kind: Any = type(source)
-    new: ClassT = _converter(kind, cast(type, form))(source)
-    fill(new, **fields_)
-    return new
+    shared = {name: getattr(source, name) for name in _shared_names(kind, cast(type, form))}
+    return form(**(shared | fields_))
 
 
 @cache
-def _converter(kind: type, form: type) -> Callable[[Any], Any]:
-    known = {each.name for each in fields(kind)}
-    shared = ", ".join(f"{each.name}=source.{each.name}" for each in fields(form) if each.name in known)
-    return compile_function("source", [f"return form({shared})"], {"form": form})
-
-
-@cache
-def _copier(kind: type) -> Callable[[Any], Any]:
-    lines = ["made = new(kind)", *(f"made.{each.name} = old.{each.name}" for each in fields(kind)), "return made"]
-    return compile_function("old", lines, {"new": object.__new__, "kind": kind})
+def _shared_names(kind: type, form: type) -> tuple[str, ...]:
+    return tuple({each.name for each in fields(kind)} & {each.name for each in fields(form)})
 
 
 @cache
@@ -199,19 +145,6 @@ def equal_but_for_indexes(one: ClassT, other: ClassT) -> bool:
     return bool(values(one) == values(other))
 
 
-def _equal(self: Any, other: object) -> Any:
-    if type(self) is not type(other):
-        return NotImplemented
-    kind: Any = type(self)
-    values = _values(kind)
-    return values(self) == values(other)
-
-
-def _hashed(self: Any) -> int:
-    kind: Any = type(self)
-    return hash(_values(kind)(self))
-
-
 OWN_FORMS: set[type] = set()
 """Structs that travel as a raw string with msgpack of their own inside; `wire.config_entry` knows what is in it."""
 OWN_FORMS_PLUGIN = "pyconsul_agent.wire.config_entry"
@@ -224,23 +157,7 @@ def own_form(cls: type[ClassT]) -> type[ClassT]:
     return cls
 
 
-SECRET_FIELDS = frozenset(
-    {"token", "token_id", "secret_id", "bootstrap_secret", "bearer_token", "service_account_jwt", "signing_key"}
-)
-"""What no struct shows in its `repr`; other fields say so themselves, with `secret=True`."""
-
-
-def _shown(self: Any) -> str:
-    parts = []
-    for each in fields(self):
-        item = getattr(self, each.name)
-        is_secret = each.name in SECRET_FIELDS or each.metadata.get("secret")
-        parts.append(f"{each.name}=<hidden>" if is_secret and item else f"{each.name}={item!r}")
-    return f"{type(self).__name__}({', '.join(parts)})"
-
-
-@struct
-class Open:
+class Open(GoStruct):
     """A struct that keeps the fields of later versions that it does not know, and sends them on unchanged."""
 
     unknown: Any = wire("", default=None, json_hidden=True, omit_zero=True, own=True, key="")

@@ -5,21 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import later, struct, wire
+from pyconsul_agent.structs.base import GoStruct, later, wire
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.slices import HoldsRows
 
 
-@struct
-class Locality:
+class Locality(GoStruct):
     """Consul's `Locality`."""
 
     region: str = wire("Region", default="", json_omit=True)
     zone: str = wire("Zone", default="", json_omit=True)
 
 
-@struct
-class ServicePort:
+class ServicePort(GoStruct):
     """Consul's `ServicePort`."""
 
     name: str = wire("Name", default="")
@@ -27,8 +25,7 @@ class ServicePort:
     default: bool = wire("Default", default=False)
 
 
-@struct
-class Node:
+class Node(GoStruct):
     """Consul's `Node`."""
 
     id: str = wire("ID", default="")
@@ -42,31 +39,27 @@ class Node:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class Weights:
+class Weights(GoStruct):
     """Consul's `Weights`."""
 
     passing: int = wire("Passing", default=0, unset=1)
     warning: int = wire("Warning", default=0, unset=1)
 
 
-@struct
-class ServiceAddress:
+class ServiceAddress(GoStruct):
     """Consul's `ServiceAddress`."""
 
     address: str = wire("Address", default="")
     port: int = wire("Port", default=0)
 
 
-@struct
-class MeshGatewayConfig:
+class MeshGatewayConfig(GoStruct):
     """Consul's `MeshGatewayConfig`."""
 
     mode: str = wire("Mode", default="", json_omit=True)
 
 
-@struct
-class ExposePath:
+class ExposePath(GoStruct):
     """Consul's `ExposePath`."""
 
     listener_port: int = wire("ListenerPort", default=0, json_omit=True, snake=True)
@@ -76,24 +69,21 @@ class ExposePath:
     parsed_from_check: bool = wire("ParsedFromCheck", default=False, json_omit=True, key="")
 
 
-@struct
-class ExposeConfig:
+class ExposeConfig(GoStruct):
     """Consul's `ExposeConfig`."""
 
     checks: bool = wire("Checks", default=False, json_omit=True)
     paths: tuple[ExposePath, ...] | None = wire("Paths", default=None, json_omit=True)
 
 
-@struct
-class TransparentProxyConfig:
+class TransparentProxyConfig(GoStruct):
     """Consul's `TransparentProxyConfig`."""
 
     outbound_listener_port: int = wire("OutboundListenerPort", default=0, json_omit=True)
     dialed_directly: bool = wire("DialedDirectly", default=False, json_omit=True)
 
 
-@struct
-class AccessLogsConfig:
+class AccessLogsConfig(GoStruct):
     """Consul's `AccessLogsConfig`."""
 
     enabled: bool = wire("Enabled", default=False, json_omit=True, snake=True)
@@ -108,8 +98,7 @@ class AccessLogsConfig:
         return any((self.enabled, self.disable_listener_logs, self.type, self.path, self.json_format, self.text_format))
 
 
-@struct
-class EnvoyExtension:
+class EnvoyExtension(GoStruct):
     """Consul's `EnvoyExtension`."""
 
     name: str = wire("Name", default="")
@@ -119,8 +108,7 @@ class EnvoyExtension:
     envoy_version: str = wire("EnvoyVersion", default="")
 
 
-@struct
-class Upstream:
+class Upstream(GoStruct):
     """Consul's `Upstream`."""
 
     destination_type: str = wire("DestinationType", default="", snake=True)
@@ -139,8 +127,7 @@ class Upstream:
     centrally_configured: bool = wire("CentrallyConfigured", default=False, json_omit=True, key="")
 
 
-@struct
-class ConnectProxyConfig:
+class ConnectProxyConfig(GoStruct):
     """Consul's `ConnectProxyConfig`."""
 
     envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None, key="")
@@ -161,16 +148,14 @@ class ConnectProxyConfig:
     access_logs: AccessLogsConfig = later("AccessLogs", default=AccessLogsConfig(), snake=True)
 
 
-@struct
-class ServiceConnect:
+class ServiceConnect(GoStruct):
     """Consul's `ServiceConnect`."""
 
     native: bool = wire("Native", default=False, json_omit=True)
     sidecar_service: ServiceDefinition | None = wire("SidecarService", default=None, json_omit=True, snake=True)
 
 
-@struct
-class ServiceDefinition:
+class ServiceDefinition(GoStruct):
     """Consul's `ServiceDefinition`."""
 
     kind: str = wire("Kind", default="")
@@ -193,8 +178,7 @@ class ServiceDefinition:
     connect: ServiceConnect | None = wire("Connect", default=None)
 
 
-@struct
-class NodeService:
+class NodeService(GoStruct):
     """Consul's `NodeService`."""
 
     kind: str = wire("Kind", default="", json_omit=True)
@@ -217,24 +201,21 @@ class NodeService:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class NodeServices(HoldsRows):
+class NodeServices(GoStruct, HoldsRows):
     """Consul's `NodeServices`."""
 
     node: Node | None = wire("Node", default=None)
     services: Mapping[str, NodeService] | None = wire("Services", default=None)
 
 
-@struct
-class NodeServiceList(HoldsRows):
+class NodeServiceList(GoStruct, HoldsRows):
     """Consul's `NodeServiceList`."""
 
     node: Node | None = wire("Node", default=None)
     services: tuple[NodeService, ...] | None = wire("Services", default=None)
 
 
-@struct
-class ServiceNode:
+class ServiceNode(GoStruct):
     """Consul's `ServiceNode`."""
 
     id: str = wire("ID", default="")
@@ -264,15 +245,13 @@ class ServiceNode:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ServiceName:
+class ServiceName(GoStruct):
     """Consul's `ServiceName`."""
 
     name: str = wire("Name", default="")
 
 
-@struct
-class GatewayService:
+class GatewayService(GoStruct):
     """Consul's `GatewayService`."""
 
     gateway: ServiceName = wire("Gateway", default=ServiceName())

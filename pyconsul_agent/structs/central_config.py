@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
+from pyconsul_agent.record import fields, is_record, replace
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     ConnectProxyConfig,
@@ -146,14 +146,14 @@ def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, A
     """Maps are merged key by key, anything else is replaced."""
     merged = dict(below)
     for key, item in above.items():
-        under = _as_map(below[key]) if is_dataclass(below.get(key)) else below.get(key)
+        under = _as_map(below[key]) if is_record(below.get(key)) else below.get(key)
         merged[key] = _overlaid(under, item) if isinstance(item, Mapping) and isinstance(under, Mapping) else item
     return merged
 
 
 def _as_map(item: Any) -> Any:
     """A server has structs in its own answer where one that came over the network has maps."""
-    if is_dataclass(item):
+    if is_record(item):
         item = {each.metadata["wire"]: getattr(item, each.name) for each in fields(item) if each.metadata["wire"]}
     return (
         {key: _as_map(inner) for key, inner in item.items() if inner is not None} if isinstance(item, Mapping) else item

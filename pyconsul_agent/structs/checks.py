@@ -7,11 +7,11 @@ new kind is its fields and its row here, and `agent/checks/<name>.py` with its `
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import fields
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import Duration, later, record, struct, wire
+from pyconsul_agent.record import Record, fields
+from pyconsul_agent.structs.base import Duration, GoStruct, later, wire
 
 STATUSES = ("passing", "warning", "critical")
 REMOTE_SCRIPTS_OFF = (
@@ -23,8 +23,7 @@ LOCAL_SCRIPTS_OFF = (
 )
 
 
-@struct
-class Expectation:
+class Expectation(GoStruct):
     """Ours: what the answer to an HTTP check must be. `wire.expectations` validates and applies it."""
 
     status: tuple[int, ...] | None = later("Status", default=None)
@@ -32,8 +31,7 @@ class Expectation:
     json: Mapping[str, Any] | None = later("JSON", default=None)
 
 
-@struct
-class CheckType:
+class CheckType(GoStruct):
     """Consul's `CheckType`."""
 
     check_id: str = wire("CheckID", default="", key="id")
@@ -80,7 +78,6 @@ class CheckType:
     expect: Expectation | None = later("Expect", default=None)
 
 
-@struct
 class CheckDefinition(CheckType):
     """Consul's `CheckDefinition`: a check that is registered on its own, for the node or for a service of it.
 
@@ -117,8 +114,7 @@ _PYTHON = patterns.pattern(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-
 _UNIT = patterns.pattern(r"[A-Za-z0-9_][A-Za-z0-9:_.\\@-]{0,250}")
 
 
-@record
-class Kind:
+class Kind(Record):
     """One kind of check.
 
     A definition may ask for several kinds. What runs is the first of them in `KINDS`; what its row says under `Type` is

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import GoTime, Open, later, own_form, struct, wire
+from pyconsul_agent.structs.base import GoTime, Open, later, own_form, wire
 from pyconsul_agent.structs.config_entry import UpstreamLimits
 
 
-@struct
 class ResourceReference(Open):
     """Consul's `ResourceReference`."""
 
@@ -18,7 +17,6 @@ class ResourceReference(Open):
     section_name: str = wire("SectionName", default="")
 
 
-@struct
 class Condition(Open):
     """Consul's `Condition`."""
 
@@ -30,14 +28,12 @@ class Condition(Open):
     last_transition_time: GoTime | None = wire("LastTransitionTime", default=None)
 
 
-@struct
 class Status(Open):
     """Consul's `Status`."""
 
     conditions: tuple[Condition, ...] | None = wire("Conditions", default=None)
 
 
-@struct
 class APIGatewayTLSConfiguration(Open):
     """Consul's `APIGatewayTLSConfiguration`."""
 
@@ -47,7 +43,6 @@ class APIGatewayTLSConfiguration(Open):
     cipher_suites: tuple[str, ...] | None = wire("CipherSuites", default=None)
 
 
-@struct
 class APIGatewayListener(Open):
     """Consul's `APIGatewayListener`."""
 
@@ -59,7 +54,6 @@ class APIGatewayListener(Open):
     max_request_headers_kb: int | None = later("MaxRequestHeadersKB", default=None, bits=32)
 
 
-@struct
 class APIGatewayConfigEntry(Open):
     """Consul's `APIGatewayConfigEntry`."""
 
@@ -76,7 +70,6 @@ class APIGatewayConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class BoundAPIGatewayListener(Open):
     """Consul's `BoundAPIGatewayListener`."""
 
@@ -86,7 +79,6 @@ class BoundAPIGatewayListener(Open):
 
 
 @own_form
-@struct
 class BoundAPIGatewayConfigEntry(Open):
     """Consul's `BoundAPIGatewayConfigEntry`."""
 
@@ -102,7 +94,6 @@ class BoundAPIGatewayConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class InlineCertificateConfigEntry(Open):
     """Consul's `InlineCertificateConfigEntry`."""
 
@@ -118,7 +109,6 @@ class InlineCertificateConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class HTTPHeaderMatch(Open):
     """Consul's `HTTPHeaderMatch`."""
 
@@ -127,7 +117,6 @@ class HTTPHeaderMatch(Open):
     value: str = wire("Value", default="")
 
 
-@struct
 class HTTPPathMatch(Open):
     """Consul's `HTTPPathMatch`."""
 
@@ -135,7 +124,6 @@ class HTTPPathMatch(Open):
     value: str = wire("Value", default="")
 
 
-@struct
 class HTTPQueryMatch(Open):
     """Consul's `HTTPQueryMatch`."""
 
@@ -144,7 +132,6 @@ class HTTPQueryMatch(Open):
     value: str = wire("Value", default="")
 
 
-@struct
 class HTTPMatch(Open):
     """Consul's `HTTPMatch`."""
 
@@ -154,7 +141,6 @@ class HTTPMatch(Open):
     query: tuple[HTTPQueryMatch, ...] | None = wire("Query", default=None)
 
 
-@struct
 class HTTPHeaderFilter(Open):
     """Consul's `HTTPHeaderFilter`."""
 
@@ -163,14 +149,12 @@ class HTTPHeaderFilter(Open):
     set: Mapping[str, str] | None = wire("Set", default=None)
 
 
-@struct
 class URLRewrite(Open):
     """Consul's `URLRewrite`."""
 
     path: str = wire("Path", default="")
 
 
-@struct
 class HTTPFilters(Open):
     """Consul's `HTTPFilters`."""
 
@@ -178,7 +162,6 @@ class HTTPFilters(Open):
     url_rewrite: URLRewrite | None = wire("URLRewrite", default=None)
 
 
-@struct
 class HTTPService(Open):
     """Consul's `HTTPService`."""
 
@@ -188,7 +171,6 @@ class HTTPService(Open):
     limits: UpstreamLimits | None = later("Limits", default=None)
 
 
-@struct
 class HTTPRouteRule(Open):
     """Consul's `HTTPRouteRule`."""
 
@@ -197,7 +179,6 @@ class HTTPRouteRule(Open):
     services: tuple[HTTPService, ...] | None = wire("Services", default=None)
 
 
-@struct
 class HTTPRouteConfigEntry(Open):
     """Consul's `HTTPRouteConfigEntry`."""
 
@@ -215,14 +196,12 @@ class HTTPRouteConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class TCPService(Open):
     """Consul's `TCPService`."""
 
     name: str = wire("Name", default="")
 
 
-@struct
 class TCPRouteConfigEntry(Open):
     """Consul's `TCPRouteConfigEntry`."""
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, is_dataclass
 from functools import cache
 from typing import Any
 
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of
@@ -79,7 +79,7 @@ def needed_row(entry: ConfigEntry) -> tuple[str, str] | None:
 
 def _says_something(value: Any) -> bool:
     """False for an empty block, which Nomad and the Go client send for what is not set."""
-    return value != type(value)() if is_dataclass(value) and not isinstance(value, type) else True
+    return value != type(value)() if is_record(value) and not isinstance(value, type) else True
 
 
 def _later_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, Any]]:
@@ -87,7 +87,7 @@ def _later_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, A
     if type(item) is tuple or isinstance(item, Mapping):
         for each in item.values() if isinstance(item, Mapping) else item:
             yield from _later_values(each, inside)
-    elif is_dataclass(item) and type(item) is not GoTime:
+    elif is_record(item) and type(item) is not GoTime:
         form: Any = type(item)
         for attribute, name, is_later, default in _fields(form):
             value = getattr(item, attribute)

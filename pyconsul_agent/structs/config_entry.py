@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.structs.base import Deferred, Duration, Open, later, own_form, struct, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Open, later, own_form, wire
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     EnvoyExtension,
@@ -20,7 +20,6 @@ else:
     config_options = Deferred("pyconsul_agent.structs.config_options")
 
 
-@struct
 class UpstreamLimits(Open):
     """Consul's `UpstreamLimits`."""
 
@@ -29,7 +28,6 @@ class UpstreamLimits(Open):
     max_concurrent_requests: int | None = wire("MaxConcurrentRequests", default=None, json_omit=True)
 
 
-@struct
 class PassiveHealthCheck(Open):
     """Consul's `PassiveHealthCheck`."""
 
@@ -40,7 +38,6 @@ class PassiveHealthCheck(Open):
     base_ejection_time: Duration | None = later("BaseEjectionTime", default=None)
 
 
-@struct
 class UpstreamConfig(Open):
     """Consul's `UpstreamConfig`."""
 
@@ -56,7 +53,6 @@ class UpstreamConfig(Open):
     balance_outbound_connections: str = later("BalanceOutboundConnections", default="")
 
 
-@struct
 class UpstreamConfiguration(Open):
     """Consul's `UpstreamConfiguration`."""
 
@@ -64,7 +60,6 @@ class UpstreamConfiguration(Open):
     defaults: UpstreamConfig | None = wire("Defaults", default=None, json_omit=True)
 
 
-@struct
 class ServiceConfigEntry(Open):
     """Consul's `ServiceConfigEntry`."""
 
@@ -91,7 +86,6 @@ class ServiceConfigEntry(Open):
 
 
 @own_form
-@struct
 class ProxyConfigEntry(Open):
     """Consul's `ProxyConfigEntry`."""
 
@@ -117,14 +111,12 @@ class ProxyConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class TransparentProxyMeshConfig(Open):
     """Consul's `TransparentProxyMeshConfig`."""
 
     mesh_destinations_only: bool = wire("MeshDestinationsOnly", default=False)
 
 
-@struct
 class MeshConfigEntry(Open):
     """Consul's `MeshConfigEntry`."""
 
@@ -139,7 +131,6 @@ class MeshConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class GatewayTLSConfig(Open):
     """Consul's `GatewayTLSConfig`."""
 
@@ -150,7 +141,6 @@ class GatewayTLSConfig(Open):
     cipher_suites: tuple[str, ...] | None = later("CipherSuites", default=None)
 
 
-@struct
 class IngressServiceConfig(Open):
     """Consul's `IngressServiceConfig`."""
 
@@ -160,7 +150,6 @@ class IngressServiceConfig(Open):
     passive_health_check: PassiveHealthCheck | None = wire("PassiveHealthCheck", default=None, json_omit=True)
 
 
-@struct
 class IngressService(Open):
     """Consul's `IngressService`."""
 
@@ -176,7 +165,6 @@ class IngressService(Open):
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
 
 
-@struct
 class IngressListener(Open):
     """Consul's `IngressListener`."""
 
@@ -186,7 +174,6 @@ class IngressListener(Open):
     services: tuple[IngressService, ...] | None = wire("Services", default=None)
 
 
-@struct
 class IngressGatewayConfigEntry(Open):
     """Consul's `IngressGatewayConfigEntry`."""
 
@@ -201,7 +188,6 @@ class IngressGatewayConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class LinkedService(Open):
     """Consul's `LinkedService`."""
 
@@ -212,7 +198,6 @@ class LinkedService(Open):
     sni: str = wire("SNI", default="", json_omit=True)
 
 
-@struct
 class TerminatingGatewayConfigEntry(Open):
     """Consul's `TerminatingGatewayConfigEntry`."""
 

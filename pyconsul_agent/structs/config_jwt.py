@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import Duration, Open, later, struct, wire
+from pyconsul_agent.structs.base import Duration, Open, later, wire
 
 
-@struct
 class LocalJWKS(Open):
     """Consul's `LocalJWKS`."""
 
@@ -16,7 +15,6 @@ class LocalJWKS(Open):
     filename: str = wire("Filename", default="", json_omit=True)
 
 
-@struct
 class RetryPolicyBackOff(Open):
     """Consul's `RetryPolicyBackOff`."""
 
@@ -24,7 +22,6 @@ class RetryPolicyBackOff(Open):
     max_interval: Duration = wire("MaxInterval", default=Duration(0), json_omit=True)
 
 
-@struct
 class JWKSRetryPolicy(Open):
     """Consul's `JWKSRetryPolicy`."""
 
@@ -32,7 +29,6 @@ class JWKSRetryPolicy(Open):
     retry_policy_back_off: RetryPolicyBackOff | None = wire("RetryPolicyBackOff", default=None, json_omit=True)
 
 
-@struct
 class JWKSTLSCertProviderInstance(Open):
     """Consul's `JWKSTLSCertProviderInstance`."""
 
@@ -40,7 +36,6 @@ class JWKSTLSCertProviderInstance(Open):
     certificate_name: str = wire("CertificateName", default="", json_omit=True)
 
 
-@struct
 class JWKSTLSCertTrustedCA(Open):
     """Consul's `JWKSTLSCertTrustedCA`."""
 
@@ -50,7 +45,6 @@ class JWKSTLSCertTrustedCA(Open):
     inline_bytes: bytes | None = wire("InlineBytes", default=None, json_omit=True)
 
 
-@struct
 class JWKSTLSCertificate(Open):
     """Consul's `JWKSTLSCertificate`."""
 
@@ -60,7 +54,6 @@ class JWKSTLSCertificate(Open):
     trusted_ca: JWKSTLSCertTrustedCA | None = wire("TrustedCA", default=None, json_omit=True)
 
 
-@struct
 class JWKSCluster(Open):
     """Consul's `JWKSCluster`."""
 
@@ -69,7 +62,6 @@ class JWKSCluster(Open):
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True)
 
 
-@struct
 class RemoteJWKS(Open):
     """Consul's `RemoteJWKS`."""
 
@@ -81,7 +73,6 @@ class RemoteJWKS(Open):
     jwks_cluster: JWKSCluster | None = wire("JWKSCluster", default=None, json_omit=True)
 
 
-@struct
 class JSONWebKeySet(Open):
     """Consul's `JSONWebKeySet`."""
 
@@ -89,7 +80,6 @@ class JSONWebKeySet(Open):
     remote: RemoteJWKS | None = wire("Remote", default=None, json_omit=True)
 
 
-@struct
 class JWTLocationHeader(Open):
     """Consul's `JWTLocationHeader`."""
 
@@ -98,21 +88,18 @@ class JWTLocationHeader(Open):
     forward: bool = wire("Forward", default=False, json_omit=True)
 
 
-@struct
 class JWTLocationQueryParam(Open):
     """Consul's `JWTLocationQueryParam`."""
 
     name: str = wire("Name", default="", json_omit=True)
 
 
-@struct
 class JWTLocationCookie(Open):
     """Consul's `JWTLocationCookie`."""
 
     name: str = wire("Name", default="", json_omit=True)
 
 
-@struct
 class JWTLocation(Open):
     """Consul's `JWTLocation`."""
 
@@ -121,7 +108,6 @@ class JWTLocation(Open):
     cookie: JWTLocationCookie | None = wire("Cookie", default=None, json_omit=True)
 
 
-@struct
 class JWTForwardingConfig(Open):
     """Consul's `JWTForwardingConfig`."""
 
@@ -129,14 +115,12 @@ class JWTForwardingConfig(Open):
     pad_forward_payload_header: bool = wire("PadForwardPayloadHeader", default=False)
 
 
-@struct
 class JWTCacheConfig(Open):
     """Consul's `JWTCacheConfig`."""
 
     size: int = wire("Size", default=0, json_omit=True)
 
 
-@struct
 class JWTProviderConfigEntry(Open):
     """Consul's `JWTProviderConfigEntry`."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Open, struct, wire
+from pyconsul_agent.structs.base import Open, wire
 
 CIPHER_SUITES = {
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256": "ECDHE-ECDSA-CHACHA20-POLY1305",
@@ -25,7 +25,6 @@ CIPHER_SUITES = {
 """The values of `CipherSuites`, each with the name that Envoy and OpenSSL have for it."""
 
 
-@struct
 class DestinationConfig(Open):
     """Consul's `DestinationConfig`."""
 
@@ -33,7 +32,6 @@ class DestinationConfig(Open):
     port: int = wire("Port", default=0, json_omit=True)
 
 
-@struct
 class MeshDirectionalTLSConfig(Open):
     """Consul's `MeshDirectionalTLSConfig`."""
 
@@ -42,7 +40,6 @@ class MeshDirectionalTLSConfig(Open):
     cipher_suites: tuple[str, ...] | None = wire("CipherSuites", default=None, json_omit=True)
 
 
-@struct
 class MeshTLSConfig(Open):
     """Consul's `MeshTLSConfig`."""
 
@@ -50,21 +47,18 @@ class MeshTLSConfig(Open):
     outgoing: MeshDirectionalTLSConfig | None = wire("Outgoing", default=None, json_omit=True)
 
 
-@struct
 class MeshHTTPConfig(Open):
     """Consul's `MeshHTTPConfig`."""
 
     sanitize_x_forwarded_client_cert: bool = wire("SanitizeXForwardedClientCert", default=False)
 
 
-@struct
 class PeeringMeshConfig(Open):
     """Consul's `PeeringMeshConfig`."""
 
     peer_through_mesh_gateways: bool = wire("PeerThroughMeshGateways", default=False)
 
 
-@struct
 class GatewayTLSSDSConfig(Open):
     """Consul's `GatewayTLSSDSConfig`."""
 
@@ -72,14 +66,12 @@ class GatewayTLSSDSConfig(Open):
     cert_resource: str = wire("CertResource", default="", json_omit=True)
 
 
-@struct
 class GatewayServiceTLSConfig(Open):
     """Consul's `GatewayServiceTLSConfig`."""
 
     sds: GatewayTLSSDSConfig | None = wire("SDS", default=None, json_omit=True)
 
 
-@struct
 class HTTPHeaderModifiers(Open):
     """Consul's `HTTPHeaderModifiers`."""
 
@@ -88,7 +80,6 @@ class HTTPHeaderModifiers(Open):
     remove: tuple[str, ...] | None = wire("Remove", default=None, json_omit=True)
 
 
-@struct
 class ServiceResolverFailoverPolicy(Open):
     """Consul's `ServiceResolverFailoverPolicy`."""
 
@@ -96,14 +87,12 @@ class ServiceResolverFailoverPolicy(Open):
     regions: tuple[str, ...] | None = wire("Regions", default=None, json_omit=True)
 
 
-@struct
 class ServiceResolverPrioritizeByLocality(Open):
     """Consul's `ServiceResolverPrioritizeByLocality`."""
 
     mode: str = wire("Mode", default="", json_omit=True)
 
 
-@struct
 class ServiceResolverFailoverTarget(Open):
     """Consul's `ServiceResolverFailoverTarget`."""
 
@@ -115,7 +104,6 @@ class ServiceResolverFailoverTarget(Open):
     peer: str = wire("Peer", default="", json_omit=True)
 
 
-@struct
 class IntentionJWTClaimVerification(Open):
     """Consul's `IntentionJWTClaimVerification`."""
 
@@ -123,7 +111,6 @@ class IntentionJWTClaimVerification(Open):
     value: str = wire("Value", default="", json_omit=True)
 
 
-@struct
 class IntentionJWTProvider(Open):
     """Consul's `IntentionJWTProvider`."""
 
@@ -131,7 +118,6 @@ class IntentionJWTProvider(Open):
     verify_claims: tuple[IntentionJWTClaimVerification, ...] | None = wire("VerifyClaims", default=None, json_omit=True)
 
 
-@struct
 class IntentionJWTRequirement(Open):
     """Consul's `IntentionJWTRequirement`."""
 

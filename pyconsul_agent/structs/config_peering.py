@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import Open, later, struct, wire
+from pyconsul_agent.structs.base import Open, later, wire
 
 
-@struct
 class ServiceConsumer(Open):
     """Consul's `ServiceConsumer`."""
 
@@ -17,7 +16,6 @@ class ServiceConsumer(Open):
     sameness_group: str = wire("SamenessGroup", default="", json_omit=True)
 
 
-@struct
 class ExportedService(Open):
     """Consul's `ExportedService`."""
 
@@ -26,7 +24,6 @@ class ExportedService(Open):
     consumers: tuple[ServiceConsumer, ...] | None = wire("Consumers", default=None, json_omit=True)
 
 
-@struct
 class ExportedServicesConfigEntry(Open):
     """Consul's `ExportedServicesConfigEntry`."""
 
@@ -40,7 +37,6 @@ class ExportedServicesConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class SamenessGroupMember(Open):
     """Consul's `SamenessGroupMember`."""
 
@@ -48,7 +44,6 @@ class SamenessGroupMember(Open):
     peer: str = wire("Peer", default="", json_omit=True)
 
 
-@struct
 class SamenessGroupConfigEntry(Open):
     """Consul's `SamenessGroupConfigEntry`."""
 

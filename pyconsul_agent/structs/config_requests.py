@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.structs.base import Deferred, later, own_form, struct, wire
+from pyconsul_agent.structs.base import Deferred, GoStruct, later, own_form, wire
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     EnvoyExtension,
@@ -23,30 +23,26 @@ else:
     config_options = Deferred("pyconsul_agent.structs.config_options")
 
 
-@struct
-class ServiceID:
+class ServiceID(GoStruct):
     """Consul's `ServiceID`."""
 
     id: str = wire("ID", default="")
 
 
-@struct
-class OpaqueUpstreamConfig:
+class OpaqueUpstreamConfig(GoStruct):
     """Consul's `OpaqueUpstreamConfig`."""
 
     upstream: ServiceID = wire("Upstream", default=ServiceID())
     config: Mapping[str, Any] | None = wire("Config", default=None)
 
 
-@struct
-class NamedUpstreamConfig:
+class NamedUpstreamConfig(GoStruct):
     """`OpaqueUpstreamConfig` of Consul 1.16."""
 
     upstream: PeeredServiceName = wire("Upstream", default=PeeredServiceName())
     config: Mapping[str, Any] | None = wire("Config", default=None)
 
 
-@struct
 class ConfigEntryQuery(QueryOptions):
     """Consul's `ConfigEntryQuery`."""
 
@@ -55,7 +51,6 @@ class ConfigEntryQuery(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class ConfigEntryListAllRequest(QueryOptions):
     """Consul's `ConfigEntryListAllRequest`."""
 
@@ -64,7 +59,6 @@ class ConfigEntryListAllRequest(QueryOptions):
 
 
 @own_form
-@struct
 class ConfigEntryRequest(WriteRequest):
     """Consul's `ConfigEntryRequest`."""
 
@@ -74,7 +68,6 @@ class ConfigEntryRequest(WriteRequest):
 
 
 @own_form
-@struct
 class ConfigEntryResponse(QueryMeta):
     """Consul's `ConfigEntryResponse`."""
 
@@ -82,7 +75,6 @@ class ConfigEntryResponse(QueryMeta):
 
 
 @own_form
-@struct
 class IndexedConfigEntries(QueryMeta):
     """Consul's `IndexedConfigEntries`."""
 
@@ -91,7 +83,6 @@ class IndexedConfigEntries(QueryMeta):
 
 
 @own_form
-@struct
 class IndexedGenericConfigEntries(QueryMeta):
     """Consul's `IndexedGenericConfigEntries`."""
 
@@ -99,7 +90,6 @@ class IndexedGenericConfigEntries(QueryMeta):
 
 
 @own_form
-@struct
 class ServiceConfigRequest(QueryOptions):
     """Consul's `ServiceConfigRequest`."""
 
@@ -114,7 +104,6 @@ class ServiceConfigRequest(QueryOptions):
 
 
 @own_form
-@struct
 class ServiceConfigResponse(QueryMeta):
     """Consul's `ServiceConfigResponse`."""
 
@@ -135,8 +124,7 @@ class ServiceConfigResponse(QueryMeta):
     envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None)
 
 
-@struct
-class ConfigEntryDeleteResponse:
+class ConfigEntryDeleteResponse(GoStruct):
     """Empty, as in 1.10, unless a deletion with a condition was carried out."""
 
     deleted: bool = later("Deleted", default=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.structs.base import Deferred, Duration, Float32, Open, later, struct, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Float32, Open, later, wire
 
 if TYPE_CHECKING:
     from pyconsul_agent.structs import config_options
@@ -13,7 +13,6 @@ else:
     config_options = Deferred("pyconsul_agent.structs.config_options")
 
 
-@struct
 class ServiceRouteHTTPMatchHeader(Open):
     """Consul's `ServiceRouteHTTPMatchHeader`."""
 
@@ -26,7 +25,6 @@ class ServiceRouteHTTPMatchHeader(Open):
     invert: bool = wire("Invert", default=False, json_omit=True)
 
 
-@struct
 class ServiceRouteHTTPMatchQueryParam(Open):
     """Consul's `ServiceRouteHTTPMatchQueryParam`."""
 
@@ -36,7 +34,6 @@ class ServiceRouteHTTPMatchQueryParam(Open):
     regex: str = wire("Regex", default="", json_omit=True)
 
 
-@struct
 class ServiceRouteHTTPMatch(Open):
     """Consul's `ServiceRouteHTTPMatch`."""
 
@@ -49,14 +46,12 @@ class ServiceRouteHTTPMatch(Open):
     methods: tuple[str, ...] | None = wire("Methods", default=None, json_omit=True)
 
 
-@struct
 class ServiceRouteMatch(Open):
     """Consul's `ServiceRouteMatch`."""
 
     http: ServiceRouteHTTPMatch | None = wire("HTTP", default=None, json_omit=True)
 
 
-@struct
 class ServiceRouteDestination(Open):
     """Consul's `ServiceRouteDestination`."""
 
@@ -75,7 +70,6 @@ class ServiceRouteDestination(Open):
     response_headers: config_options.HTTPHeaderModifiers | None = later("ResponseHeaders", default=None)
 
 
-@struct
 class ServiceRoute(Open):
     """Consul's `ServiceRoute`."""
 
@@ -83,7 +77,6 @@ class ServiceRoute(Open):
     destination: ServiceRouteDestination | None = wire("Destination", default=None, json_omit=True)
 
 
-@struct
 class ServiceRouterConfigEntry(Open):
     """Consul's `ServiceRouterConfigEntry`."""
 
@@ -96,7 +89,6 @@ class ServiceRouterConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class ServiceSplit(Open):
     """Consul's `ServiceSplit`."""
 
@@ -109,7 +101,6 @@ class ServiceSplit(Open):
     response_headers: config_options.HTTPHeaderModifiers | None = later("ResponseHeaders", default=None)
 
 
-@struct
 class ServiceSplitterConfigEntry(Open):
     """Consul's `ServiceSplitterConfigEntry`."""
 
@@ -122,7 +113,6 @@ class ServiceSplitterConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class ServiceResolverSubset(Open):
     """Consul's `ServiceResolverSubset`."""
 
@@ -130,7 +120,6 @@ class ServiceResolverSubset(Open):
     only_passing: bool = wire("OnlyPassing", default=False, json_omit=True)
 
 
-@struct
 class ServiceResolverRedirect(Open):
     """Consul's `ServiceResolverRedirect`."""
 
@@ -143,7 +132,6 @@ class ServiceResolverRedirect(Open):
     sameness_group: str = later("SamenessGroup", default="")
 
 
-@struct
 class ServiceResolverFailover(Open):
     """Consul's `ServiceResolverFailover`."""
 
@@ -156,7 +144,6 @@ class ServiceResolverFailover(Open):
     sameness_group: str = later("SamenessGroup", default="")
 
 
-@struct
 class RingHashConfig(Open):
     """Consul's `RingHashConfig`."""
 
@@ -164,14 +151,12 @@ class RingHashConfig(Open):
     maximum_ring_size: int = wire("MaximumRingSize", default=0, json_omit=True)
 
 
-@struct
 class LeastRequestConfig(Open):
     """Consul's `LeastRequestConfig`."""
 
     choice_count: int = wire("ChoiceCount", default=0, json_omit=True, bits=32)
 
 
-@struct
 class CookieConfig(Open):
     """Consul's `CookieConfig`."""
 
@@ -180,7 +165,6 @@ class CookieConfig(Open):
     path: str = wire("Path", default="", json_omit=True)
 
 
-@struct
 class HashPolicy(Open):
     """Consul's `HashPolicy`."""
 
@@ -191,7 +175,6 @@ class HashPolicy(Open):
     terminal: bool = wire("Terminal", default=False, json_omit=True)
 
 
-@struct
 class LoadBalancer(Open):
     """Consul's `LoadBalancer`."""
 
@@ -201,7 +184,6 @@ class LoadBalancer(Open):
     hash_policies: tuple[HashPolicy, ...] | None = wire("HashPolicies", default=None, json_omit=True)
 
 
-@struct
 class ServiceResolverConfigEntry(Open):
     """Consul's `ServiceResolverConfigEntry`."""
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyconsul_agent.structs.base import Open, later, struct, wire
+from pyconsul_agent.structs.base import Open, later, wire
 
 
-@struct
 class UnknownConfigEntry(Open):
     """Stored, replicated and sent on whole; never written by users or served. Its content is in `unknown`."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import GoTime, later, struct, wire
+from pyconsul_agent.structs.base import GoStruct, GoTime, later, wire
 from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 
 NOT_INITIALIZED = "CA has not finished initializing"
@@ -19,8 +19,7 @@ def trust_domain(cluster_id: str) -> str:
     return f"{cluster_id}.consul".lower()
 
 
-@struct
-class CARoot:
+class CARoot(GoStruct):
     """Consul's `CARoot`."""
 
     id: str = wire("ID", default="")
@@ -42,8 +41,7 @@ class CARoot:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class CAConfiguration:
+class CAConfiguration(GoStruct):
     """Consul's `CAConfiguration`."""
 
     cluster_id: str = wire("ClusterID", default="", json_hidden=True)
@@ -55,8 +53,7 @@ class CAConfiguration:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class CAConsulProviderState:
+class CAConsulProviderState(GoStruct):
     """Consul's `CAConsulProviderState`."""
 
     id: str = wire("ID", default="")
@@ -67,7 +64,6 @@ class CAConsulProviderState:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class CARequest(WriteRequest):
     """Consul's `CARequest`."""
 
@@ -79,7 +75,6 @@ class CARequest(WriteRequest):
     provider_state: CAConsulProviderState | None = wire("ProviderState", default=None)
 
 
-@struct
 class CALeafRequest(WriteRequest):
     """Consul's `CALeafRequest`."""
 
@@ -87,7 +82,6 @@ class CALeafRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class CASignRequest(WriteRequest):
     """Consul's `CASignRequest`."""
 
@@ -95,7 +89,6 @@ class CASignRequest(WriteRequest):
     csr: str = wire("CSR", default="")
 
 
-@struct
 class IndexedCARoots(QueryMeta):
     """Consul's `IndexedCARoots`."""
 
@@ -104,8 +97,7 @@ class IndexedCARoots(QueryMeta):
     roots: tuple[CARoot, ...] | None = wire("Roots", default=None)
 
 
-@struct
-class IssuedCert:
+class IssuedCert(GoStruct):
     """Consul's `IssuedCert`."""
 
     serial_number: str = wire("SerialNumber", default="")
@@ -124,8 +116,7 @@ class IssuedCert:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class SignedResponse:
+class SignedResponse(GoStruct):
     """Consul's `SignedResponse`."""
 
     issued_cert: IssuedCert = wire("IssuedCert", default=IssuedCert())

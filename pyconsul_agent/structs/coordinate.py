@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 
 
-@struct
-class VivaldiCoordinate:
+class VivaldiCoordinate(GoStruct):
     """Consul's `coordinate.Coordinate`."""
 
     vec: tuple[float, ...] | None = wire("Vec", default=None)
@@ -15,8 +14,7 @@ class VivaldiCoordinate:
     height: float = wire("Height", default=0.0)
 
 
-@struct
-class Coordinate:
+class Coordinate(GoStruct):
     """Consul's `Coordinate`."""
 
     node: str = wire("Node", default="")
@@ -24,8 +22,7 @@ class Coordinate:
     coord: VivaldiCoordinate | None = wire("Coord", default=None)
 
 
-@struct
-class DatacenterMap:
+class DatacenterMap(GoStruct):
     """Consul's `DatacenterMap`."""
 
     datacenter: str = wire("Datacenter", default="")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import later, struct, wire
+from pyconsul_agent.structs.base import GoStruct, later, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
 """It is broken; it will break; it could not be observed."""
@@ -11,8 +11,7 @@ ERROR_CLASS = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost
 """What a `Reason` has in front of a failed dial, for the log."""
 
 
-@struct
-class Finding:
+class Finding(GoStruct):
     """One thing that is wrong, or not known to be right. `node` is empty for the cluster, `since` is RFC 3339."""
 
     kind: str = wire("Kind", default="")
@@ -23,8 +22,7 @@ class Finding:
     action: str = wire("Action", default="")
 
 
-@struct
-class DiagnosedServer:
+class DiagnosedServer(GoStruct):
     """One server that raft or gossip knows.
 
     `gossip` is serf's word or `unknown`; `vote` and `dial` say why it did not help to elect this server: what it
@@ -41,8 +39,7 @@ class DiagnosedServer:
     dial: str = wire("Dial", default="")
 
 
-@struct
-class Diagnosis:
+class Diagnosis(GoStruct):
     """What this agent knows of who leads. `reason` is one line, empty while there is a leader."""
 
     leader: str = wire("Leader", default="")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.structs.base import Deferred, Duration, Float32, later, struct, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Float32, GoStruct, later, wire
 from pyconsul_agent.structs.catalog import EnvoyExtension, Locality, MeshGatewayConfig, TransparentProxyConfig
 from pyconsul_agent.structs.config_routing import LoadBalancer, ServiceResolverSubset, ServiceRoute, ServiceSplit
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
@@ -16,8 +16,7 @@ else:
     config_options = Deferred("pyconsul_agent.structs.config_options")
 
 
-@struct
-class DiscoveryFailover:
+class DiscoveryFailover(GoStruct):
     """Consul's `DiscoveryFailover`."""
 
     targets: tuple[str, ...] | None = wire("Targets", default=None, json_omit=True)
@@ -25,8 +24,7 @@ class DiscoveryFailover:
     regions: tuple[str, ...] | None = later("Regions", default=None)
 
 
-@struct
-class DiscoveryResolver:
+class DiscoveryResolver(GoStruct):
     """Consul's `DiscoveryResolver`."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
@@ -36,16 +34,14 @@ class DiscoveryResolver:
     failover: DiscoveryFailover | None = wire("Failover", default=None, json_omit=True)
 
 
-@struct
-class DiscoveryRoute:
+class DiscoveryRoute(GoStruct):
     """Consul's `DiscoveryRoute`."""
 
     definition: ServiceRoute | None = wire("Definition", default=None, json_omit=True)
     next_node: str = wire("NextNode", default="", json_omit=True)
 
 
-@struct
-class DiscoverySplit:
+class DiscoverySplit(GoStruct):
     """Consul's `DiscoverySplit`."""
 
     definition: ServiceSplit | None = later("Definition", default=None)
@@ -53,8 +49,7 @@ class DiscoverySplit:
     next_node: str = wire("NextNode", default="", json_omit=True)
 
 
-@struct
-class DiscoveryGraphNode:
+class DiscoveryGraphNode(GoStruct):
     """Consul's `DiscoveryGraphNode`."""
 
     type: str = wire("Type", default="")
@@ -65,8 +60,7 @@ class DiscoveryGraphNode:
     load_balancer: LoadBalancer | None = wire("LoadBalancer", default=None, json_omit=True)
 
 
-@struct
-class DiscoveryTarget:
+class DiscoveryTarget(GoStruct):
     """Consul's `DiscoveryTarget`."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
@@ -86,8 +80,7 @@ class DiscoveryTarget:
     name: str = wire("Name", default="", json_omit=True)
 
 
-@struct
-class CompiledDiscoveryChain:
+class CompiledDiscoveryChain(GoStruct):
     """Consul's `CompiledDiscoveryChain`."""
 
     service_name: str = wire("ServiceName", default="")
@@ -106,7 +99,6 @@ class CompiledDiscoveryChain:
     manual_virtual_ips: tuple[str, ...] | None = later("ManualVirtualIPs", default=None, keep_empty=True)
 
 
-@struct
 class DiscoveryChainRequest(QueryOptions):
     """Consul's `DiscoveryChainRequest`."""
 
@@ -121,7 +113,6 @@ class DiscoveryChainRequest(QueryOptions):
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class DiscoveryChainResponse(QueryMeta):
     """Consul's `DiscoveryChainResponse`."""
 

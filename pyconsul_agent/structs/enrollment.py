@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.structs.requests import WriteRequest
 
@@ -27,16 +27,14 @@ GENERATION_TAG = "enrolled"
 """The gossip tag with the generation of the trust that a machine has stored."""
 
 
-@struct
-class Authority:
+class Authority(GoStruct):
     """A CA of the agents. Clients do not get `key`."""
 
     certificate: str = wire("Certificate", default="")
     key: str = wire("Key", default="", secret=True)
 
 
-@struct
-class Trust:
+class Trust(GoStruct):
     """What the machines of a cluster share. Each change has the next `generation`."""
 
     cluster: str = wire("Cluster", default="")
@@ -66,8 +64,7 @@ class Trust:
     """The generation with which `-init -restore` last began the cluster anew."""
 
 
-@struct
-class Machine:
+class Machine(GoStruct):
     """An enrolled machine, with the fingerprint of its key and the ID of the token that it came with."""
 
     name: str = wire("Name", default="")
@@ -79,8 +76,7 @@ class Machine:
     """Only of credentials: when their files end, and a digest of the cluster's secrets in them."""
 
 
-@struct
-class StoredJoinToken:
+class StoredJoinToken(GoStruct):
     """What servers know of a join token. `uses_max` 0 is any number."""
 
     id: str = wire("ID", default="")
@@ -90,8 +86,7 @@ class StoredJoinToken:
     uses_max: int = wire("UsesMax", default=0)
 
 
-@struct
-class Grant:
+class Grant(GoStruct):
     """What one machine holds."""
 
     role: str = wire("Role", default="")
@@ -103,8 +98,7 @@ class Grant:
     trust: Trust = wire("Trust", default=Trust())
 
 
-@struct
-class Identity:
+class Identity(GoStruct):
     """`enrollment.json`. `founding`: this server has made the trust, and has not seen it in the state yet."""
 
     name: str = wire("Name", default="")
@@ -121,8 +115,7 @@ class Identity:
 # --- calls without a certificate ------------------------------------------------------------------------------------
 
 
-@struct
-class Greeting:
+class Greeting(GoStruct):
     """What a server tells anybody."""
 
     succession: tuple[str, ...] = wire("Succession", default=())
@@ -133,8 +126,7 @@ class Greeting:
     has_leader: bool = wire("Leader", default=False)
 
 
-@struct
-class GrantRequest:
+class GrantRequest(GoStruct):
     """`generation` is that of the machine. With `wait_ms` it wants a grant only if a later one comes in that time."""
 
     name: str = wire("Name", default="")
@@ -145,8 +137,7 @@ class GrantRequest:
     wait_ms: int = wire("Wait", default=0)
 
 
-@struct
-class GrantReply:
+class GrantReply(GoStruct):
     """A grant; or a refusal, which asking again does not change; or neither, when the wait brought nothing."""
 
     grant: Grant | None = wire("Grant", default=None)
@@ -161,7 +152,6 @@ GRANT = Method("Enrollment.Grant", GrantRequest, GrantReply)
 # --- calls that the leader answers ----------------------------------------------------------------------------------
 
 
-@struct
 class AdmitRequest(WriteRequest):
     """For a machine with an unknown key, which brings a join token's secret or its own token."""
 
@@ -171,7 +161,6 @@ class AdmitRequest(WriteRequest):
     secret: bytes = wire("Secret", default=b"", secret=True)
 
 
-@struct
 class OperatorRequest(WriteRequest):
     """`subject` is a role, the ID of a token, a node's name, or what is to be rotated."""
 
@@ -182,8 +171,7 @@ class OperatorRequest(WriteRequest):
     csr: str = wire("CSR", default="")
 
 
-@struct
-class Credentials:
+class Credentials(GoStruct):
     """The content of the files of `cluster credentials`. The gossip key, in base64, and tokens are for agents."""
 
     datacenter: str = wire("Datacenter", default="")
@@ -197,8 +185,7 @@ class Credentials:
     dns_token: str = wire("DNSToken", default="", secret=True)
 
 
-@struct
-class JoinTokenInfo:
+class JoinTokenInfo(GoStruct):
     """A join token as operators see it; `token` only when it is made."""
 
     id: str = wire("ID", default="")
@@ -209,15 +196,13 @@ class JoinTokenInfo:
     token: str = wire("Token", default="", secret=True, json_omit=True)
 
 
-@struct
-class JoinTokens:
+class JoinTokens(GoStruct):
     """Those that have not ended."""
 
     tokens: tuple[JoinTokenInfo, ...] = wire("Tokens", default=())
 
 
-@struct
-class MachineProgress:
+class MachineProgress(GoStruct):
     """`is_current`: it has stored the newest generation. Credentials have `ends`, and are current until then."""
 
     name: str = wire("Name", default="")
@@ -227,8 +212,7 @@ class MachineProgress:
     ends: int = wire("Ends", default=0, json_omit=True)
 
 
-@struct
-class Progress:
+class Progress(GoStruct):
     """`exposed_tokens`: at a server's removal, the descriptions of the operator's own tokens by their accessors."""
 
     generation: int = wire("Generation", default=0)

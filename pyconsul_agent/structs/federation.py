@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import GoTime, struct, wire
+from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 
 
-@struct
-class FederationState:
+class FederationState(GoStruct):
     """Consul's `FederationState`."""
 
     datacenter: str = wire("Datacenter", default="")
@@ -21,7 +20,6 @@ class FederationState:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class FederationStateRequest(WriteRequest):
     """Consul's `FederationStateRequest`."""
 
@@ -30,7 +28,6 @@ class FederationStateRequest(WriteRequest):
     state: FederationState | None = wire("State", default=None)
 
 
-@struct
 class FederationStateQuery(QueryOptions):
     """Consul's `FederationStateQuery`.
 
@@ -42,21 +39,18 @@ class FederationStateQuery(QueryOptions):
     target_datacenter: str = wire("Datacenter", default="")
 
 
-@struct
 class FederationStateResponse(QueryMeta):
     """Consul's `FederationStateResponse`."""
 
     state: FederationState | None = wire("State", default=None)
 
 
-@struct
 class IndexedFederationStates(QueryMeta):
     """Consul's `IndexedFederationStates`."""
 
     states: tuple[FederationState, ...] | None = wire("States", default=None)
 
 
-@struct
 class DatacenterIndexedCheckServiceNodes(QueryMeta):
     """Consul's `DatacenterIndexedCheckServiceNodes`."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.checks import Expectation
 from pyconsul_agent.structs.slices import HoldsRows
@@ -15,8 +15,7 @@ EXTERNAL_CHECKS = b"_external-checks/"
 """Prefix of the keys of the agents that run the checks of such nodes."""
 
 
-@struct
-class HealthCheckDefinition:
+class HealthCheckDefinition(GoStruct):
     """Consul's `HealthCheckDefinition`."""
 
     interval: Duration = wire("Interval", default=Duration(0), json_omit=True)
@@ -54,8 +53,7 @@ class HealthCheckDefinition:
     failures_before_critical: int = later("FailuresBeforeCritical", default=0)
 
 
-@struct
-class HealthCheck:
+class HealthCheck(GoStruct):
     """Consul's `HealthCheck`."""
 
     node: str = wire("Node", default="")
@@ -76,8 +74,7 @@ class HealthCheck:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class ExternalCheck:
+class ExternalCheck(GoStruct):
     """Ours: who runs a check of a node without an agent. `state` is `running`, `unknown` or `unattended`."""
 
     node: str = wire("Node", default="")
@@ -93,8 +90,7 @@ class ExternalCheck:
     last_run_by: str = wire("LastRunBy", default="")
 
 
-@struct
-class CheckServiceNode:
+class CheckServiceNode(GoStruct):
     """Consul's `CheckServiceNode`."""
 
     node: Node | None = wire("Node", default=None)
@@ -102,8 +98,7 @@ class CheckServiceNode:
     checks: tuple[HealthCheck, ...] | None = wire("Checks", default=None)
 
 
-@struct
-class NodeInfo(HoldsRows):
+class NodeInfo(GoStruct, HoldsRows):
     """Consul's `NodeInfo`."""
 
     id: str = wire("ID", default="")
@@ -115,8 +110,7 @@ class NodeInfo(HoldsRows):
     checks: tuple[HealthCheck, ...] | None = wire("Checks", default=None)
 
 
-@struct
-class ServiceInfo:
+class ServiceInfo(GoStruct):
     """Consul's `ServiceInfo`."""
 
     node: Node | None = wire("Node", default=None)

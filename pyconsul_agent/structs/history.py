@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import GoTime, struct, wire
+from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 from pyconsul_agent.structs.slices import HoldsRows, HoldsValue
 
@@ -12,8 +12,7 @@ UNKNOWN, HIDDEN = "unknown", "hidden"
 LIMIT_DEFAULT, LIMIT_MAX = 1000, 10_000
 
 
-@struct
-class Change(HoldsValue):
+class Change(GoStruct, HoldsValue):
     """What one commit did to one key, node, service instance, check, config entry or ACL object."""
 
     index: int = wire("Index", default=0)
@@ -50,7 +49,6 @@ class Change(HoldsValue):
     id: str = wire("ID", default="", omit_zero=True)
 
 
-@struct
 class ChangesRequest(QueryOptions):
     """`min_query_index` only says whether the call may wait; `after` is the position."""
 
@@ -81,7 +79,6 @@ class ChangesRequest(QueryOptions):
     until_ns: int = wire("Until", default=0, omit_zero=True)
 
 
-@struct
 class IndexedChanges(QueryMeta):
     """`index` is the position to go on from."""
 
@@ -102,7 +99,6 @@ class IndexedChanges(QueryMeta):
     """False from a release that passes over the selectors which came with actors."""
 
 
-@struct
 class RollbackRequest(WriteRequest):
     """Asks to make the keys under `prefix` what they were at `index`."""
 
@@ -115,8 +111,7 @@ class RollbackRequest(WriteRequest):
     """Refuse if a key under the prefix was written after this index; 0: after the call's own plan."""
 
 
-@struct
-class RollbackStep(HoldsValue):
+class RollbackStep(GoStruct, HoldsValue):
     """What is done to one key."""
 
     key: bytes = wire("Key", default=b"")
@@ -125,8 +120,7 @@ class RollbackStep(HoldsValue):
     value: bytes | None = wire("Value", default=None)
 
 
-@struct
-class RollbackReply(HoldsRows):
+class RollbackReply(GoStruct, HoldsRows):
     """`index` is that of the state that the plan was made from."""
 
     index: int = wire("Index", default=0)
@@ -139,7 +133,6 @@ class RollbackReply(HoldsRows):
     history: str = wire("History", default="")
 
 
-@struct
 class ForgetRequest(WriteRequest):
     """Asks all journals to erase the values of a key."""
 
@@ -147,23 +140,20 @@ class ForgetRequest(WriteRequest):
     key: bytes = wire("Key", default=b"")
 
 
-@struct
-class ForgetReply:
+class ForgetReply(GoStruct):
     """`pending` are the names of the servers that have not confirmed it."""
 
     index: int = wire("Index", default=0)
     pending: tuple[str, ...] | None = wire("Pending", default=None)
 
 
-@struct
 class JournalHeadRequest(WriteRequest):
     """Waits a moment until the server has erased the values that the entries up to `erased_through` forget."""
 
     erased_through: int = wire("ErasedThrough", default=0)
 
 
-@struct
-class JournalHead:
+class JournalHead(GoStruct):
     """Where one server's journal is, and whether it has erased what was asked for."""
 
     index: int = wire("Index", default=0)

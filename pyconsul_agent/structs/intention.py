@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.structs.base import Deferred, GoTime, Open, later, struct, wire
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.base import Deferred, GoStruct, GoTime, Open, later, wire
 from pyconsul_agent.structs.catalog import ServiceName
 
 if TYPE_CHECKING:
@@ -15,7 +15,6 @@ else:
     config_options = Deferred("pyconsul_agent.structs.config_options")
 
 
-@struct
 class IntentionHTTPHeaderPermission(Open):
     """Consul's `IntentionHTTPHeaderPermission`."""
 
@@ -28,7 +27,6 @@ class IntentionHTTPHeaderPermission(Open):
     invert: bool = wire("Invert", default=False, json_omit=True)
 
 
-@struct
 class IntentionHTTPPermission(Open):
     """Consul's `IntentionHTTPPermission`."""
 
@@ -39,7 +37,6 @@ class IntentionHTTPPermission(Open):
     methods: tuple[str, ...] | None = wire("Methods", default=None, json_omit=True)
 
 
-@struct
 class IntentionPermission(Open):
     """Consul's `IntentionPermission`."""
 
@@ -48,7 +45,6 @@ class IntentionPermission(Open):
     jwt: config_options.IntentionJWTRequirement | None = later("JWT", default=None)
 
 
-@struct
 class Intention(Open):
     """Consul's `Intention`."""
 
@@ -75,7 +71,6 @@ class Intention(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class SourceIntention(Open):
     """Consul's `SourceIntention`."""
 
@@ -93,7 +88,6 @@ class SourceIntention(Open):
     sameness_group: str = later("SamenessGroup", default="")
 
 
-@struct
 class ServiceIntentionsConfigEntry(Open):
     """Consul's `ServiceIntentionsConfigEntry`."""
 
@@ -107,8 +101,7 @@ class ServiceIntentionsConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class IntentionMutation:
+class IntentionMutation(GoStruct):
     """Consul's `IntentionMutation`."""
 
     id: str = wire("ID", default="")
@@ -117,8 +110,7 @@ class IntentionMutation:
     value: SourceIntention | None = wire("Value", default=None)
 
 
-@struct
-class IntentionDecisionSummary:
+class IntentionDecisionSummary(GoStruct):
     """Consul's `IntentionDecisionSummary`."""
 
     default_allow: bool = wire("DefaultAllow", default=False)

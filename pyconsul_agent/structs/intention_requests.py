@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import later, struct, wire
+from pyconsul_agent.structs.base import GoStruct, later, wire
 from pyconsul_agent.structs.intention import Intention, IntentionMutation
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 
 
-@struct
 class IntentionListRequest(QueryOptions):
     """Consul's `IntentionListRequest`."""
 
@@ -15,8 +14,7 @@ class IntentionListRequest(QueryOptions):
     legacy: bool = wire("Legacy", default=False)
 
 
-@struct
-class IntentionMatchEntry:
+class IntentionMatchEntry(GoStruct):
     """Consul's `IntentionMatchEntry`."""
 
     partition: str | None = later("Partition", default=None)
@@ -25,16 +23,14 @@ class IntentionMatchEntry:
     name: str = wire("Name", default="")
 
 
-@struct
-class IntentionQueryMatch:
+class IntentionQueryMatch(GoStruct):
     """Consul's `IntentionQueryMatch`."""
 
     type: str = wire("Type", default="")
     entries: tuple[IntentionMatchEntry, ...] | None = wire("Entries", default=None)
 
 
-@struct
-class IntentionQueryCheck:
+class IntentionQueryCheck(GoStruct):
     """Consul's `IntentionQueryCheck`."""
 
     source_ns: str = wire("SourceNS", default="")
@@ -44,8 +40,7 @@ class IntentionQueryCheck:
     source_type: str = wire("SourceType", default="")
 
 
-@struct
-class IntentionQueryExact:
+class IntentionQueryExact(GoStruct):
     """Consul's `IntentionQueryExact`."""
 
     source_ns: str = wire("SourceNS", default="")
@@ -55,7 +50,6 @@ class IntentionQueryExact:
     source_peer: str = later("SourcePeer", default="")
 
 
-@struct
 class IntentionQueryRequest(QueryOptions):
     """Consul's `IntentionQueryRequest`."""
 
@@ -66,14 +60,12 @@ class IntentionQueryRequest(QueryOptions):
     exact: IntentionQueryExact | None = wire("Exact", default=None)
 
 
-@struct
-class IntentionQueryCheckResponse:
+class IntentionQueryCheckResponse(GoStruct):
     """Consul's `IntentionQueryCheckResponse`."""
 
     allowed: bool = wire("Allowed", default=False)
 
 
-@struct
 class IntentionRequest(WriteRequest):
     """Consul's `IntentionRequest`."""
 
@@ -83,7 +75,6 @@ class IntentionRequest(WriteRequest):
     mutation: IntentionMutation | None = wire("Mutation", default=None)
 
 
-@struct
 class IndexedIntentions(QueryMeta):
     """Consul's `IndexedIntentions`."""
 
@@ -91,7 +82,6 @@ class IndexedIntentions(QueryMeta):
     data_origin: str = wire("DataOrigin", default="")
 
 
-@struct
 class IndexedIntentionMatches(QueryMeta):
     """Consul's `IndexedIntentionMatches`."""
 

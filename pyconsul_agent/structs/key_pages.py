@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import KeyListRequest, QueryMeta
 
 PAGE_MAX = 1_000_000
 
 
-@struct
 class KeyPageRequest(KeyListRequest):
     """At most `limit` (0: all) of the names or entries behind `after`."""
 
@@ -18,7 +17,6 @@ class KeyPageRequest(KeyListRequest):
     limit: int = wire("Limit", default=0)
 
 
-@struct
 class KeyPage(QueryMeta):
     """One of the two is set."""
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.slices import HoldsValue
 
 
-@struct
-class DirEntry(HoldsValue):
+class DirEntry(GoStruct, HoldsValue):
     """Consul's `DirEntry`."""
 
     lock_index: int = wire("LockIndex", default=0)

@@ -7,10 +7,10 @@ users are refused them (`unavailable`), and a leader drops them from what other 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     Node,

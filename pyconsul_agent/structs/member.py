@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, field
 
 OURS = "pyconsul"
 """The tag with our release. Earlier releases have "1" there, on servers that present a later version, or no tag."""
@@ -28,8 +26,7 @@ class MemberStatus(enum.IntEnum):
         return self.name.lower()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class Member(Record, kw_only=True):
     """One member. `protocol_*` are memberlist's versions, `delegate_*` serf's."""
 
     name: str
@@ -61,16 +58,14 @@ class MemberEventKind(enum.Enum):
     REAP = "Reap"
 
 
-@record
-class MemberEvent:
+class MemberEvent(Record):
     """A change in a pool's membership."""
 
     kind: MemberEventKind
     member: Member
 
 
-@record
-class UserEvent:
+class UserEvent(Record):
     """A user event that was delivered. `name` keeps its `consul:` prefix."""
 
     lamport_time: int

@@ -8,10 +8,10 @@ measured.
 from __future__ import annotations
 
 import enum
-from dataclasses import field
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.structs.base import record, struct
+from pyconsul_agent.record import Record, fill
+from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryDeleteResponse,
     ConfigEntryListAllRequest,
@@ -128,8 +128,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-@struct
-class Empty:
+class Empty(GoStruct):
     """Go's `struct{}`: no fields, an empty map on the wire."""
 
 
@@ -150,8 +149,7 @@ _UNSHARED = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
 """Reads by their form that do something, or shuffle their rows, each time."""
 
 
-@record
-class Method(Generic[RequestT, ReplyT]):
+class Method(Record, Generic[RequestT, ReplyT]):
     """A row of the table: the name on the wire, the types that travel under it, and how a server treats it."""
 
     name: str
@@ -168,14 +166,14 @@ class Method(Generic[RequestT, ReplyT]):
     """Under which name its time is measured where it is carried out; most are not."""
     is_ours: bool = False
     """Whether a client asks its other servers when one does not know the method, as those of Consul do not."""
-    is_read: bool = field(init=False)
+    is_read: bool = False
     """Whether it takes `QueryOptions`: such calls are counted as queries, and tried again when a leader is lost."""
-    is_shared: bool = field(init=False)
+    is_shared: bool = False
     """Whether equal calls may be given one reply."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "is_read", not self.write and issubclass(self.request, QueryOptions))
-        object.__setattr__(self, "is_shared", self.is_read and not self.name.startswith(_UNSHARED))
+        is_read = not self.write and issubclass(self.request, QueryOptions)
+        fill(self, is_read=is_read, is_shared=is_read and not self.name.startswith(_UNSHARED))
 
 
 CATALOG_DEREGISTER = Method("Catalog.Deregister", DeregisterRequest, Empty, write=True, metric="catalog.deregister")

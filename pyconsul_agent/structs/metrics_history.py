@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 
 
-@struct
-class MetricsPoint:
+class MetricsPoint(GoStruct):
     """One interval of the metrics; `time` is its start in Unix seconds.
 
     Commits are measured only while the agent leads. `leader` and `term` are as of the interval's end: the name is empty
@@ -22,8 +21,7 @@ class MetricsPoint:
     term: int = wire("Term", default=0)
 
 
-@struct
-class MetricsHistory:
+class MetricsHistory(GoStruct):
     """The points of one agent, oldest first."""
 
     node: str = wire("Node", default="")

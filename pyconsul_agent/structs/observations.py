@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import later, record, struct, wire
+from pyconsul_agent.record import Record, field
+from pyconsul_agent.structs.base import GoStruct, later, wire
 from pyconsul_agent.structs.member import MemberStatus
 
 OWN_NODE = "its node"
@@ -15,8 +14,7 @@ ACLS_OFF = "off"
 """In the place of a default policy."""
 
 
-@struct
-class ReportedFault:
+class ReportedFault(GoStruct):
     """A finding as one agent tells it to another, whose clock may differ."""
 
     kind: str = wire("Kind", default="")
@@ -26,8 +24,7 @@ class ReportedFault:
     age_s: int = wire("Age", default=0)
 
 
-@struct
-class Report:
+class Report(GoStruct):
     """A question for an agent's findings, or the answer. `stamp` is the asker's monotonic time, and is sent back."""
 
     sender: str = wire("From", default="")
@@ -44,8 +41,7 @@ class Report:
     """Of the certificate that the cluster issued to the sender, in Unix seconds; left out without one."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Peer:
+class Peer(Record, kw_only=True):
     """Another member of the pool. `report` and `clock_ahead_s` are None without a recent answer."""
 
     name: str
@@ -58,8 +54,7 @@ class Peer:
     """How often its answers have stopped and come back lately."""
 
 
-@record
-class Lifetime:
+class Lifetime(Record):
     """When a certificate is valid, in seconds since 1970. `family` begins the kinds of its findings."""
 
     family: str
@@ -69,8 +64,7 @@ class Lifetime:
     warned_s: float
 
 
-@record
-class JudgedServer:
+class JudgedServer(Record):
     """A server of the raft configuration as the leader has just seen it: why it is silent, or how it lags."""
 
     name: str
@@ -79,8 +73,7 @@ class JudgedServer:
     lag: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackupStatus:
+class BackupStatus(Record, kw_only=True):
     """The backups of an enrolled server. `age_s` is that of the newest verified one, `failure` of the last attempt."""
 
     age_s: float | None = None
@@ -88,8 +81,7 @@ class BackupStatus:
     failure: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerObservations:
+class ServerObservations(Record, kw_only=True):
     """What only a server can see."""
 
     leads: bool = False
@@ -104,8 +96,7 @@ class ServerObservations:
     """Nodes with checks that nobody runs, and why."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observations:
+class Observations(Record, kw_only=True):
     """One look. The defaults are those of a healthy agent."""
 
     node: str

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import Duration, GoTime, later, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 
 
-@struct
-class AutopilotConfig:
+class AutopilotConfig(GoStruct):
     """Consul's `AutopilotConfig`."""
 
     cleanup_dead_servers: bool = wire("CleanupDeadServers", default=False, snake=True)
@@ -24,8 +23,7 @@ class AutopilotConfig:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class AutopilotServerHealth:
+class AutopilotServerHealth(GoStruct):
     """Consul's `AutopilotServerHealth`."""
 
     id: str = wire("ID", default="")
@@ -42,8 +40,7 @@ class AutopilotServerHealth:
     stable_since: GoTime = wire("StableSince", default=GoTime())
 
 
-@struct
-class AutopilotHealthReply:
+class AutopilotHealthReply(GoStruct):
     """Consul's `AutopilotHealthReply`."""
 
     healthy: bool = wire("Healthy", default=False)
@@ -51,8 +48,7 @@ class AutopilotHealthReply:
     servers: tuple[AutopilotServerHealth, ...] | None = wire("Servers", default=None)
 
 
-@struct
-class AutopilotServer:
+class AutopilotServer(GoStruct):
     """Consul's `raft-autopilot.Server`."""
 
     id: str = wire("ID", default="")
@@ -67,16 +63,14 @@ class AutopilotServer:
     ext: Any = wire("Ext", default=None)
 
 
-@struct
-class AutopilotStability:
+class AutopilotStability(GoStruct):
     """Consul's `raft-autopilot.ServerHealth`."""
 
     healthy: bool = wire("Healthy", default=False)
     stable_since: GoTime = wire("StableSince", default=GoTime())
 
 
-@struct
-class AutopilotServerStats:
+class AutopilotServerStats(GoStruct):
     """Consul's `raft-autopilot.ServerStats`."""
 
     last_contact: Duration = wire("LastContact", default=Duration(0))
@@ -84,8 +78,7 @@ class AutopilotServerStats:
     last_index: int = wire("LastIndex", default=0)
 
 
-@struct
-class AutopilotServerState:
+class AutopilotServerState(GoStruct):
     """Consul's `raft-autopilot.ServerState`."""
 
     server: AutopilotServer = wire("Server", default=AutopilotServer())
@@ -94,8 +87,7 @@ class AutopilotServerState:
     health: AutopilotStability = wire("Health", default=AutopilotStability())
 
 
-@struct
-class AutopilotState:
+class AutopilotState(GoStruct):
     """Consul's `raft-autopilot.State`."""
 
     healthy: bool = wire("Healthy", default=False)
@@ -106,8 +98,7 @@ class AutopilotState:
     ext: Any = wire("Ext", default=None)
 
 
-@struct
-class RaftServer:
+class RaftServer(GoStruct):
     """Consul's `RaftServer`."""
 
     id: str = wire("ID", default="")
@@ -119,16 +110,14 @@ class RaftServer:
     last_index: int = later("LastIndex", default=0)
 
 
-@struct
-class RaftConfigurationResponse:
+class RaftConfigurationResponse(GoStruct):
     """Consul's `RaftConfigurationResponse`."""
 
     servers: tuple[RaftServer, ...] | None = wire("Servers", default=None)
     index: int = wire("Index", default=0)
 
 
-@struct
-class RaftStats:
+class RaftStats(GoStruct):
     """Consul's `RaftStats`."""
 
     last_contact: str = wire("LastContact", default="")
@@ -136,8 +125,7 @@ class RaftStats:
     last_index: int = wire("LastIndex", default=0)
 
 
-@struct
-class KeyringResponse:
+class KeyringResponse(GoStruct):
     """Consul's `KeyringResponse`."""
 
     wan: bool = wire("WAN", default=False)

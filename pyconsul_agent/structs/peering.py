@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 
-@struct
 class IndexedPeeredServiceList(QueryMeta):
     """Consul's `IndexedPeeredServiceList`."""
 
     services: tuple[PeeredServiceName, ...] | None = wire("Services", default=None)
 
 
-@struct
 class IndexedMessages(QueryMeta):
     """Peerings or trust bundles, each as the protobuf message that a leader of Consul has stored."""
 

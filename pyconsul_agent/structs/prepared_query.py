@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import later, struct, wire
+from pyconsul_agent.structs.base import GoStruct, later, wire
 
 
-@struct
-class QueryFailoverTarget:
+class QueryFailoverTarget(GoStruct):
     """Consul's `QueryFailoverTarget`."""
 
     peer: str = wire("Peer", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
-@struct
-class QueryDatacenterOptions:
+class QueryDatacenterOptions(GoStruct):
     """Consul's `QueryDatacenterOptions`."""
 
     nearest_n: int = wire("NearestN", default=0)
@@ -24,15 +22,13 @@ class QueryDatacenterOptions:
     targets: tuple[QueryFailoverTarget, ...] | None = later("Targets", default=None)
 
 
-@struct
-class QueryDNSOptions:
+class QueryDNSOptions(GoStruct):
     """Consul's `QueryDNSOptions`."""
 
     ttl: str = wire("TTL", default="")
 
 
-@struct
-class QueryTemplateOptions:
+class QueryTemplateOptions(GoStruct):
     """Consul's `QueryTemplateOptions`."""
 
     type: str = wire("Type", default="")
@@ -40,8 +36,7 @@ class QueryTemplateOptions:
     remove_empty_tags: bool = wire("RemoveEmptyTags", default=False)
 
 
-@struct
-class ServiceQuery:
+class ServiceQuery(GoStruct):
     """Consul's `ServiceQuery`."""
 
     service: str = wire("Service", default="")
@@ -55,8 +50,7 @@ class ServiceQuery:
     connect: bool = wire("Connect", default=False)
 
 
-@struct
-class PreparedQuery:
+class PreparedQuery(GoStruct):
     """Consul's `PreparedQuery`."""
 
     id: str = wire("ID", default="")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 
-from pyconsul_agent.structs.base import GoTime, struct, wire
+from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 
 
 class EntryType(enum.IntEnum):
@@ -30,8 +30,7 @@ class Suffrage(enum.IntEnum):
     STAGING = 2
 
 
-@struct
-class LogEntry:
+class LogEntry(GoStruct):
     """One entry of the log. `type` is an EntryType value; unknown ones are kept as they came."""
 
     index: int = wire("Index", default=0)
@@ -42,8 +41,7 @@ class LogEntry:
     appended_at: GoTime = wire("AppendedAt", default=GoTime())
 
 
-@struct
-class Server:
+class Server(GoStruct):
     """A member of a configuration. `suffrage` is a Suffrage value."""
 
     suffrage: int = wire("Suffrage", default=0)
@@ -51,15 +49,13 @@ class Server:
     address: str = wire("Address", default="")
 
 
-@struct
-class Configuration:
+class Configuration(GoStruct):
     """The servers of the cluster, in the order in which they were added."""
 
     servers: tuple[Server, ...] | None = wire("Servers", default=())
 
 
-@struct
-class RPCHeader:
+class RPCHeader(GoStruct):
     """In every request and response. `id` and `addr` are filled by us and by raft 1.7, absent in 1.3."""
 
     protocol_version: int = wire("ProtocolVersion", default=0)
@@ -67,7 +63,6 @@ class RPCHeader:
     addr: bytes | None = wire("Addr", default=None, omit_zero=True)
 
 
-@struct
 class AppendEntriesRequest(RPCHeader):
     """A leader's entries, commit index, or (all but term and leader zero, entries None) heartbeat."""
 
@@ -79,7 +74,6 @@ class AppendEntriesRequest(RPCHeader):
     leader_commit_index: int = wire("LeaderCommitIndex", default=0)
 
 
-@struct
 class AppendEntriesResponse(RPCHeader):
     """`last_log` is the follower's last index as it was when the request came in."""
 
@@ -89,7 +83,6 @@ class AppendEntriesResponse(RPCHeader):
     no_retry_backoff: bool = wire("NoRetryBackoff", default=False)
 
 
-@struct
 class RequestVoteRequest(RPCHeader):
     """A candidate's plea."""
 
@@ -100,7 +93,6 @@ class RequestVoteRequest(RPCHeader):
     leadership_transfer: bool = wire("LeadershipTransfer", default=False)
 
 
-@struct
 class RequestVoteResponse(RPCHeader):
     """`peers` is a relic of protocol 1; nil since."""
 
@@ -109,7 +101,6 @@ class RequestVoteResponse(RPCHeader):
     granted: bool = wire("Granted", default=False)
 
 
-@struct
 class RequestPreVoteRequest(RPCHeader):
     """Raft 1.7: would you vote for me? The candidate is the header's id and addr; term is current + 1."""
 
@@ -118,7 +109,6 @@ class RequestPreVoteRequest(RPCHeader):
     last_log_term: int = wire("LastLogTerm", default=0)
 
 
-@struct
 class RequestPreVoteResponse(RPCHeader):
     """The answer changes nothing at the responder."""
 
@@ -126,7 +116,6 @@ class RequestPreVoteResponse(RPCHeader):
     granted: bool = wire("Granted", default=False)
 
 
-@struct
 class InstallSnapshotRequest(RPCHeader):
     """Followed on the wire by exactly `size` bytes of the FSM stream."""
 
@@ -143,7 +132,6 @@ class InstallSnapshotRequest(RPCHeader):
     """Ours: a user's restore, of which the sender does not know yet whether a quorum has it. Others do not read it."""
 
 
-@struct
 class InstallSnapshotResponse(RPCHeader):
     """`success` is false when the snapshot was refused or could not be restored."""
 
@@ -151,12 +139,10 @@ class InstallSnapshotResponse(RPCHeader):
     success: bool = wire("Success", default=False)
 
 
-@struct
 class TimeoutNowRequest(RPCHeader):
     """Stand for election at once (leadership transfer)."""
 
 
-@struct
 class TimeoutNowResponse(RPCHeader):
     """Acknowledged; the election follows."""
 
@@ -169,8 +155,7 @@ RaftResponse = (
 )
 
 
-@struct
-class SnapshotMeta:
+class SnapshotMeta(GoStruct):
     """What a snapshot of the state machine covers. `size` is in bytes; `id` names it in its store."""
 
     id: str = ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Duration, later, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, later, wire
 from pyconsul_agent.structs.catalog import (
     GatewayService,
     Locality,
@@ -34,8 +34,7 @@ LOST_INDEX_WAIT_S = 1.0
 """The wait on an index that a restore has taken back. Not zero: a client may go on asking with its highest index."""
 
 
-@struct
-class QueryOptions:
+class QueryOptions(GoStruct):
     """Consul's `QueryOptions`."""
 
     token: str = wire("Token", default="")
@@ -52,8 +51,7 @@ class QueryOptions:
     allow_not_modified_response: bool = wire("AllowNotModifiedResponse", default=False)
 
 
-@struct
-class QueryMeta(HoldsRows):
+class QueryMeta(GoStruct, HoldsRows):
     """Consul's `QueryMeta`."""
 
     index: int = wire("Index", default=0)
@@ -65,15 +63,13 @@ class QueryMeta(HoldsRows):
     results_filtered_by_acls: bool = later("ResultsFilteredByACLs", default=False)
 
 
-@struct
-class WriteRequest:
+class WriteRequest(GoStruct):
     """Consul's `WriteRequest`."""
 
     token: str = wire("Token", default="")
 
 
-@struct
-class QuerySource:
+class QuerySource(GoStruct):
     """Consul's `QuerySource`."""
 
     datacenter: str = wire("Datacenter", default="")
@@ -82,7 +78,6 @@ class QuerySource:
     ip: str = wire("Ip", default="")
 
 
-@struct
 class AutopilotSetConfigRequest(WriteRequest):
     """Consul's `AutopilotSetConfigRequest`."""
 
@@ -91,7 +86,6 @@ class AutopilotSetConfigRequest(WriteRequest):
     cas: bool = wire("CAS", default=False)
 
 
-@struct
 class ChecksInStateRequest(QueryOptions):
     """Consul's `ChecksInStateRequest`."""
 
@@ -101,7 +95,6 @@ class ChecksInStateRequest(QueryOptions):
     source: QuerySource = wire("Source", default=QuerySource())
 
 
-@struct
 class CoordinateUpdateRequest(WriteRequest):
     """Consul's `CoordinateUpdateRequest`."""
 
@@ -111,7 +104,6 @@ class CoordinateUpdateRequest(WriteRequest):
     coord: VivaldiCoordinate | None = wire("Coord", default=None)
 
 
-@struct
 class DCSpecificRequest(QueryOptions):
     """Consul's `DCSpecificRequest`."""
 
@@ -120,12 +112,10 @@ class DCSpecificRequest(QueryOptions):
     source: QuerySource = wire("Source", default=QuerySource())
 
 
-@struct
 class DatacentersRequest(QueryOptions):
     """Consul's `DatacentersRequest`."""
 
 
-@struct
 class DeregisterRequest(WriteRequest):
     """Consul's `DeregisterRequest`."""
 
@@ -135,7 +125,6 @@ class DeregisterRequest(WriteRequest):
     check_id: str = wire("CheckID", default="")
 
 
-@struct
 class EventFireRequest(QueryOptions):
     """Consul's `EventFireRequest`."""
 
@@ -144,89 +133,76 @@ class EventFireRequest(QueryOptions):
     payload: bytes | None = wire("Payload", default=None)
 
 
-@struct
 class EventFireResponse(QueryMeta):
     """Consul's `EventFireResponse`."""
 
 
-@struct
 class IndexedCheckServiceNodes(QueryMeta):
     """Consul's `IndexedCheckServiceNodes`."""
 
     nodes: tuple[CheckServiceNode, ...] | None = wire("Nodes", default=None)
 
 
-@struct
 class IndexedCoordinates(QueryMeta):
     """Consul's `IndexedCoordinates`."""
 
     coordinates: tuple[Coordinate, ...] | None = wire("Coordinates", default=None)
 
 
-@struct
 class IndexedDirEntries(QueryMeta):
     """Consul's `IndexedDirEntries`."""
 
     entries: tuple[DirEntry, ...] | None = wire("Entries", default=None)
 
 
-@struct
 class IndexedGatewayServices(QueryMeta):
     """Consul's `IndexedGatewayServices`."""
 
     services: tuple[GatewayService, ...] | None = wire("Services", default=None)
 
 
-@struct
 class IndexedExternalChecks(QueryMeta):
     """Ours: the checks of nodes without an agent, with who runs them."""
 
     checks: tuple[ExternalCheck, ...] | None = wire("Checks", default=None)
 
 
-@struct
 class IndexedHealthChecks(QueryMeta):
     """Consul's `IndexedHealthChecks`."""
 
     health_checks: tuple[HealthCheck, ...] | None = wire("HealthChecks", default=None)
 
 
-@struct
 class IndexedKeyList(QueryMeta):
     """Consul's `IndexedKeyList`."""
 
     keys: tuple[str, ...] | None = wire("Keys", default=None)
 
 
-@struct
 class IndexedNodeDump(QueryMeta):
     """Consul's `IndexedNodeDump`."""
 
     dump: tuple[NodeInfo, ...] | None = wire("Dump", default=None)
 
 
-@struct
 class IndexedNodeServiceList(QueryMeta):
     """Consul's `IndexedNodeServiceList`."""
 
     node_services: NodeServiceList = wire("NodeServices", default=NodeServiceList())
 
 
-@struct
 class IndexedNodeServices(QueryMeta):
     """Consul's `IndexedNodeServices`."""
 
     node_services: NodeServices | None = wire("NodeServices", default=None)
 
 
-@struct
 class IndexedNodes(QueryMeta):
     """Consul's `IndexedNodes`."""
 
     nodes: tuple[Node, ...] | None = wire("Nodes", default=None)
 
 
-@struct
 class IndexedNodesWithGateways(QueryMeta):
     """Consul's `IndexedNodesWithGateways`."""
 
@@ -234,49 +210,42 @@ class IndexedNodesWithGateways(QueryMeta):
     gateways: tuple[GatewayService, ...] | None = wire("Gateways", default=None)
 
 
-@struct
 class IndexedPreparedQueries(QueryMeta):
     """Consul's `IndexedPreparedQueries`."""
 
     queries: tuple[PreparedQuery, ...] | None = wire("Queries", default=None)
 
 
-@struct
 class IndexedServiceDump(QueryMeta):
     """Consul's `IndexedServiceDump`."""
 
     dump: tuple[ServiceInfo, ...] | None = wire("Dump", default=None)
 
 
-@struct
 class IndexedServiceList(QueryMeta):
     """Consul's `IndexedServiceList`."""
 
     services: tuple[ServiceName, ...] | None = wire("Services", default=None)
 
 
-@struct
 class IndexedServiceNodes(QueryMeta):
     """Consul's `IndexedServiceNodes`."""
 
     service_nodes: tuple[ServiceNode, ...] | None = wire("ServiceNodes", default=None)
 
 
-@struct
 class IndexedServices(QueryMeta):
     """Consul's `IndexedServices`."""
 
     services: Mapping[str, tuple[str, ...] | None] | None = wire("Services", default=None)
 
 
-@struct
 class IndexedSessions(QueryMeta):
     """Consul's `IndexedSessions`."""
 
     sessions: tuple[Session, ...] | None = wire("Sessions", default=None)
 
 
-@struct
 class KVSRequest(WriteRequest):
     """Consul's `KVSRequest`."""
 
@@ -285,7 +254,6 @@ class KVSRequest(WriteRequest):
     dir_ent: DirEntry = wire("DirEnt", default=DirEntry())
 
 
-@struct
 class KeyListRequest(QueryOptions):
     """Consul's `KeyListRequest`."""
 
@@ -294,7 +262,6 @@ class KeyListRequest(QueryOptions):
     seperator: bytes = wire("Seperator", default=b"")
 
 
-@struct
 class KeyRequest(QueryOptions):
     """Consul's `KeyRequest`."""
 
@@ -302,7 +269,6 @@ class KeyRequest(QueryOptions):
     key: bytes = wire("Key", default=b"")
 
 
-@struct
 class KeyringRequest(QueryOptions):
     """Consul's `KeyringRequest`."""
 
@@ -314,14 +280,12 @@ class KeyringRequest(QueryOptions):
     local_only: bool = wire("LocalOnly", default=False)
 
 
-@struct
 class KeyringResponses(QueryMeta):
     """Consul's `KeyringResponses`."""
 
     responses: tuple[KeyringResponse, ...] | None = wire("Responses", default=None)
 
 
-@struct
 class NodeSpecificRequest(QueryOptions):
     """Consul's `NodeSpecificRequest`."""
 
@@ -330,7 +294,6 @@ class NodeSpecificRequest(QueryOptions):
     merge_central_config: bool = later("MergeCentralConfig", default=False)
 
 
-@struct
 class PreparedQueryExecuteRemoteRequest(QueryOptions):
     """Consul's `PreparedQueryExecuteRemoteRequest`."""
 
@@ -340,7 +303,6 @@ class PreparedQueryExecuteRemoteRequest(QueryOptions):
     connect: bool = wire("Connect", default=False)
 
 
-@struct
 class PreparedQueryExecuteRequest(QueryOptions):
     """Consul's `PreparedQueryExecuteRequest`."""
 
@@ -352,7 +314,6 @@ class PreparedQueryExecuteRequest(QueryOptions):
     agent: QuerySource = wire("Agent", default=QuerySource())
 
 
-@struct
 class PreparedQueryExecuteResponse(QueryMeta):
     """Consul's `PreparedQueryExecuteResponse`."""
 
@@ -365,14 +326,12 @@ class PreparedQueryExecuteResponse(QueryMeta):
     """Ours: a datacenter of the failover did not answer, and may have instances."""
 
 
-@struct
 class PreparedQueryExplainResponse(QueryMeta):
     """Consul's `PreparedQueryExplainResponse`."""
 
     query: PreparedQuery = wire("Query", default=PreparedQuery())
 
 
-@struct
 class PreparedQueryRequest(WriteRequest):
     """Consul's `PreparedQueryRequest`."""
 
@@ -381,7 +340,6 @@ class PreparedQueryRequest(WriteRequest):
     query: PreparedQuery | None = wire("Query", default=None)
 
 
-@struct
 class PreparedQuerySpecificRequest(QueryOptions):
     """Consul's `PreparedQuerySpecificRequest`."""
 
@@ -389,7 +347,6 @@ class PreparedQuerySpecificRequest(QueryOptions):
     query_id: str = wire("QueryID", default="")
 
 
-@struct
 class RaftRemovePeerRequest(WriteRequest):
     """Consul's `RaftRemovePeerRequest`."""
 
@@ -398,7 +355,6 @@ class RaftRemovePeerRequest(WriteRequest):
     id: str = wire("ID", default="")
 
 
-@struct
 class TransferLeaderRequest(WriteRequest):
     """Ours. An empty `id` leaves the choice to the leader."""
 
@@ -406,7 +362,6 @@ class TransferLeaderRequest(WriteRequest):
     id: str = wire("ID", default="")
 
 
-@struct
 class RegisterRequest(WriteRequest):
     """Consul's `RegisterRequest`."""
 
@@ -425,7 +380,6 @@ class RegisterRequest(WriteRequest):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class ServiceDumpRequest(QueryOptions):
     """Consul's `ServiceDumpRequest`."""
 
@@ -435,7 +389,6 @@ class ServiceDumpRequest(QueryOptions):
     source: QuerySource = wire("Source", default=QuerySource())
 
 
-@struct
 class ServiceSpecificRequest(QueryOptions):
     """Consul's `ServiceSpecificRequest`."""
 
@@ -455,7 +408,6 @@ class ServiceSpecificRequest(QueryOptions):
     merge_central_config: bool = later("MergeCentralConfig", default=False)
 
 
-@struct
 class SessionRequest(WriteRequest):
     """Consul's `SessionRequest`."""
 
@@ -464,7 +416,6 @@ class SessionRequest(WriteRequest):
     session: Session = wire("Session", default=Session())
 
 
-@struct
 class SessionSpecificRequest(QueryOptions):
     """Consul's `SessionSpecificRequest`."""
 
@@ -473,8 +424,7 @@ class SessionSpecificRequest(QueryOptions):
     session: str = wire("Session", default="")
 
 
-@struct
-class SnapshotRequest:
+class SnapshotRequest(GoStruct):
     """Consul's `SnapshotRequest`."""
 
     datacenter: str = wire("Datacenter", default="")
@@ -483,14 +433,12 @@ class SnapshotRequest:
     op: int = wire("Op", default=0)
 
 
-@struct
 class SnapshotResponse(QueryMeta):
     """Consul's `SnapshotResponse`."""
 
     error: str = wire("Error", default="")
 
 
-@struct
 class TxnReadRequest(QueryOptions):
     """Consul's `TxnReadRequest`."""
 
@@ -498,7 +446,6 @@ class TxnReadRequest(QueryOptions):
     ops: tuple[TxnOp, ...] | None = wire("Ops", default=None)
 
 
-@struct
 class TxnReadResponse(QueryMeta):
     """Consul's `TxnReadResponse`."""
 
@@ -506,7 +453,6 @@ class TxnReadResponse(QueryMeta):
     errors: tuple[TxnError, ...] | None = wire("Errors", default=None)
 
 
-@struct
 class TxnRequest(WriteRequest):
     """Consul's `TxnRequest`."""
 
@@ -514,8 +460,7 @@ class TxnRequest(WriteRequest):
     ops: tuple[TxnOp, ...] | None = wire("Ops", default=None)
 
 
-@struct
-class TxnResponse(HoldsRows):
+class TxnResponse(GoStruct, HoldsRows):
     """Consul's `TxnResponse`."""
 
     results: tuple[TxnResult, ...] | None = wire("Results", default=None)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Literal
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import converted, record
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     NodeService,
@@ -39,8 +39,7 @@ About = Literal[
 ]
 
 
-@record
-class Fault:
+class Fault(Record):
     """One thing that is wrong with a definition, in Consul's words."""
 
     about: About

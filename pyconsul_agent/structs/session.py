@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import Duration, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, wire
 
 
-@struct
-class ServiceCheck:
+class ServiceCheck(GoStruct):
     """Consul's `ServiceCheck`."""
 
     id: str = wire("ID", default="")
     namespace: str = wire("Namespace", default="")
 
 
-@struct
-class Session:
+class Session(GoStruct):
     """Consul's `Session`."""
 
     id: str = wire("ID", default="")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import field, replace
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
@@ -26,8 +25,7 @@ class NoSidecarPort(ValueError):
     """A sidecar names no port, and none can be assigned."""
 
 
-@dataclass(frozen=True, slots=True)
-class Sidecar:
+class Sidecar(Record):
     """A sidecar with its checks and token."""
 
     service: NodeService

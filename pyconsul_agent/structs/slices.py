@@ -8,10 +8,11 @@ counted in rows, not in time, so a simulation takes the same course each time.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from dataclasses import fields
 from functools import cache
 from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
+
+from pyconsul_agent.record import fields
 
 T = TypeVar("T")
 RowT = TypeVar("RowT")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.requests import SnapshotResponse
 
 SAVE, RESTORE = 0, 1
@@ -41,8 +41,7 @@ class ArchiveStream:
                 await self._close()
 
 
-@record
-class SnapshotAnswer:
+class SnapshotAnswer(Record):
     """`archive` yields the archive's bytes, nothing after a restore.
 
     It raises ConsulError when the rest cannot be had; what came until then is not whole.

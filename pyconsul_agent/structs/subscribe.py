@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.health import CheckServiceNode
 
 
@@ -24,16 +24,14 @@ class CatalogOp(enum.IntEnum):
     DEREGISTER = 1
 
 
-@struct
-class NamedSubject:
+class NamedSubject(GoStruct):
     """How agents of 1.13 and later name the service."""
 
     key: str = wire("Key", default="")
     peer_name: str = wire("PeerName", default="")
 
 
-@struct
-class SubscribeRequest:
+class SubscribeRequest(GoStruct):
     """`index` is the last one seen, 0 for a whole snapshot. `key` is the name of the service."""
 
     topic: int = wire("Topic", default=0)
@@ -46,23 +44,20 @@ class SubscribeRequest:
     named_subject: NamedSubject | None = wire("NamedSubject", default=None)
 
 
-@struct
-class ServiceHealthUpdate:
+class ServiceHealthUpdate(GoStruct):
     """An instance that came, changed or (`op` is `CatalogOp.DEREGISTER`) went."""
 
     op: int = wire("Op", default=0)
     check_service_node: CheckServiceNode | None = wire("CheckServiceNode", default=None)
 
 
-@struct
-class EventBatch:
+class EventBatch(GoStruct):
     """Several events of one index."""
 
     events: tuple[SubscribeEvent, ...] | None = wire("Events", default=None)
 
 
-@struct
-class SubscribeEvent:
+class SubscribeEvent(GoStruct):
     """One of the four, and its index."""
 
     index: int = wire("Index", default=0)

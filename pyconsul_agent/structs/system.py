@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.requests import WriteRequest
 
 
-@struct
-class SystemMetadataEntry:
+class SystemMetadataEntry(GoStruct):
     """Consul's `SystemMetadataEntry`."""
 
     key: str = wire("Key", default="")
@@ -16,7 +15,6 @@ class SystemMetadataEntry:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
 class SystemMetadataRequest(WriteRequest):
     """Consul's `SystemMetadataRequest`."""
 
@@ -25,7 +23,6 @@ class SystemMetadataRequest(WriteRequest):
     entry: SystemMetadataEntry | None = wire("Entry", default=None)
 
 
-@struct
 class TombstoneRequest(WriteRequest):
     """Consul's `TombstoneRequest`."""
 

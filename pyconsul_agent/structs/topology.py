@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.intention import IntentionDecisionSummary
 from pyconsul_agent.structs.requests import QueryMeta
 
 
-@struct
-class ServiceTopology:
+class ServiceTopology(GoStruct):
     """Consul's `ServiceTopology`."""
 
     upstreams: tuple[CheckServiceNode, ...] | None = wire("Upstreams", default=None)
@@ -24,7 +23,6 @@ class ServiceTopology:
     downstream_sources: Mapping[str, str] | None = wire("DownstreamSources", default=None)
 
 
-@struct
 class IndexedServiceTopology(QueryMeta):
     """Consul's `IndexedServiceTopology`."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.intention import Intention, IntentionMutation
@@ -11,24 +11,21 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.slices import HoldsValue
 
 
-@struct
-class TxnKVOp:
+class TxnKVOp(GoStruct):
     """Consul's `TxnKVOp`."""
 
     verb: str = wire("Verb", default="")
     dir_ent: DirEntry = wire("DirEnt", default=DirEntry())
 
 
-@struct
-class TxnNodeOp:
+class TxnNodeOp(GoStruct):
     """Consul's `TxnNodeOp`."""
 
     verb: str = wire("Verb", default="")
     node: Node = wire("Node", default=Node())
 
 
-@struct
-class TxnServiceOp:
+class TxnServiceOp(GoStruct):
     """Consul's `TxnServiceOp`."""
 
     verb: str = wire("Verb", default="")
@@ -36,24 +33,21 @@ class TxnServiceOp:
     service: NodeService = wire("Service", default=NodeService())
 
 
-@struct
-class TxnCheckOp:
+class TxnCheckOp(GoStruct):
     """Consul's `TxnCheckOp`."""
 
     verb: str = wire("Verb", default="")
     check: HealthCheck = wire("Check", default=HealthCheck())
 
 
-@struct
-class TxnSessionOp:
+class TxnSessionOp(GoStruct):
     """Consul's `TxnSessionOp`."""
 
     verb: str = wire("Verb", default="")
     session: Session = wire("Session", default=Session())
 
 
-@struct
-class TxnIntentionOp:
+class TxnIntentionOp(GoStruct):
     """Consul's `TxnIntentionOp`."""
 
     datacenter: str = wire("Datacenter", default="")
@@ -63,8 +57,7 @@ class TxnIntentionOp:
     token: str = wire("Token", default="")
 
 
-@struct
-class TxnOp:
+class TxnOp(GoStruct):
     """Consul's `TxnOp`."""
 
     kv: TxnKVOp | None = wire("KV", default=None)
@@ -75,8 +68,7 @@ class TxnOp:
     intention: TxnIntentionOp | None = wire("Intention", default=None)
 
 
-@struct
-class TxnResult(HoldsValue):
+class TxnResult(GoStruct, HoldsValue):
     """Consul's `TxnResult`."""
 
     kv: DirEntry | None = wire("KV", default=None, json_omit=True)
@@ -90,8 +82,7 @@ class TxnResult(HoldsValue):
         return None if self.kv is None else self.kv.value
 
 
-@struct
-class TxnError:
+class TxnError(GoStruct):
     """Consul's `TxnError`."""
 
     op_index: int = wire("OpIndex", default=0)

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta
 
 
-@struct
 class OperatorUsageRequest(DCSpecificRequest):
     """Consul's `OperatorUsageRequest`."""
 
     all_datacenters: bool = wire("Global", default=False)
 
 
-@struct
-class ServiceUsage:
+class ServiceUsage(GoStruct):
     """Consul's `ServiceUsage`."""
 
     services: int = wire("Services", default=0)
@@ -26,15 +24,13 @@ class ServiceUsage:
     nodes: int = wire("Nodes", default=0)
 
 
-@struct
 class Usage(QueryMeta):
     """Consul's `Usage`: by datacenter."""
 
     usage: Mapping[str, ServiceUsage] | None = wire("Usage", default=None)
 
 
-@struct
-class HealthSummary:
+class HealthSummary(GoStruct):
     """Consul's `HealthSummary`."""
 
     name: str = wire("Name", default="", json_omit=True)
@@ -44,8 +40,7 @@ class HealthSummary:
     critical: int = wire("Critical", default=0)
 
 
-@struct
-class CatalogSummary:
+class CatalogSummary(GoStruct):
     """Consul's `CatalogSummary`."""
 
     nodes: tuple[HealthSummary, ...] | None = wire("Nodes", default=None)

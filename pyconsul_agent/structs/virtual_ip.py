@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import NodeService, ServiceName
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
@@ -12,16 +11,14 @@ VIRTUAL_TAG = "consul-virtual"
 """The tagged address of a proxy; a terminating gateway has `consul-virtual:<service>` for each service behind it."""
 
 
-@struct
-class PeeredServiceName:
+class PeeredServiceName(GoStruct):
     """Consul's `PeeredServiceName`."""
 
     service_name: ServiceName = wire("ServiceName", default=ServiceName())
     peer: str = wire("Peer", default="")
 
 
-@struct
-class ServiceVirtualIP:
+class ServiceVirtualIP(GoStruct):
     """Consul's `ServiceVirtualIP`."""
 
     service: PeeredServiceName = wire("Service", default=PeeredServiceName())
@@ -31,15 +28,13 @@ class ServiceVirtualIP:
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-@struct
-class FreeVirtualIP:
+class FreeVirtualIP(GoStruct):
     """Consul's `FreeVirtualIP`: an address that was released, or the highest one that was ever assigned."""
 
     ip: bytes = wire("IP", default=b"")
     is_counter: bool = wire("IsCounter", default=False)
 
 
-@struct
 class ManualIPsRequest(DCSpecificRequest):
     """Consul's `AssignServiceManualVIPsRequest`."""
 
@@ -47,8 +42,7 @@ class ManualIPsRequest(DCSpecificRequest):
     addresses: tuple[str, ...] | None = wire("ManualVIPs", default=None)
 
 
-@struct
-class ManualIPsResponse:
+class ManualIPsResponse(GoStruct):
     """Consul's `AssignServiceManualVIPsResponse`."""
 
     found: bool = wire("Found", default=False)

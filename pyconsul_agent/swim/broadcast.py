@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from sortedcontainers import SortedDict
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.swim.timing import retransmit_limit
 
 QUEUE_MAX = 65_536
@@ -16,8 +16,7 @@ QUEUE_MAX = 65_536
 _Key = tuple[int, int, int]
 
 
-@record
-class _Entry:
+class _Entry(Record):
     message: bytes
     name: str
     ticket: int | None

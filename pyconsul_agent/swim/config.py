@@ -5,7 +5,7 @@ Source: docs/protocol/gossip.md, section 15 (memberlist 0.3.1; Consul's own valu
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import struct
+from pyconsul_agent.structs.base import GoStruct
 
 META_BYTES_MAX = 512
 HANDOFF_QUEUE_MAX = 1024
@@ -19,8 +19,7 @@ MEMBERS_MAX = 1 << 20
 """Records held; beyond it a new name is refused, so a stranger with many names cannot eat the memory."""
 
 
-@struct
-class SwimConfig:
+class SwimConfig(GoStruct):
     """Timing and limits of one pool. Spans in seconds. Defaults: memberlist's LAN values, Consul's reclaim time."""
 
     protocol_min: int = 1

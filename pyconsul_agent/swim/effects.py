@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.gossip import Address, NodeState
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Node:
+class Node(Record, kw_only=True):
     """One node record. `versions` is PMin PMax PCur DMin DMax DCur; `changed_at` is when `state` last changed (s)."""
 
     name: str
@@ -21,7 +18,7 @@ class Node:
     versions: bytes = b""
     incarnation: int = 0
     state: NodeState = NodeState.DEAD
-    changed_at: float = field(default=0.0, compare=False)
+    changed_at: float = 0.0
 
     @property
     def endpoint(self) -> Address:
@@ -46,16 +43,14 @@ class StreamPurpose(enum.Enum):
     PING = "ping"
 
 
-@record
-class SendPacket:
+class SendPacket(Record):
     """Send one datagram: label and encryption are the driver's, everything inside is done."""
 
     to: Address
     data: bytes
 
 
-@record
-class OpenStream:
+class OpenStream(Record):
     """Dial `to`, write `request` (compressed and encrypted by the driver), read one message, all by `deadline` (s).
 
     The outcome comes back as `Swim.stream_answered(id, ...)` or `Swim.stream_failed(id, ...)`, exactly once.
@@ -69,53 +64,46 @@ class OpenStream:
     deadline: float
 
 
-@record
-class NotifyJoin:
+class NotifyJoin(Record):
     """A node came (back) to life."""
 
     node: Node
 
 
-@record
-class NotifyLeave:
+class NotifyLeave(Record):
     """A node is gone; `node.state` says dead or left."""
 
     node: Node
 
 
-@record
-class NotifyUpdate:
+class NotifyUpdate(Record):
     """A living node changed its meta."""
 
     node: Node
 
 
-@record
-class NotifyConflict:
+class NotifyConflict(Record):
     """Two nodes claim one name; nothing was changed."""
 
     existing: Node
     other: Node
 
 
-@record
-class Deliver:
+class Deliver(Record):
     """A message of the layer above (without the type byte)."""
 
     data: bytes
     source: Address
 
 
-@record
-class MergeRemoteState:
+class MergeRemoteState(Record):
     """The other side's state of the layer above, from a push/pull whose node states are merged already."""
 
     data: bytes
     join: bool
 
 
-@record
-class PingComplete:
+class PingComplete(Record):
     """A direct UDP probe was answered in time."""
 
     node: Node
@@ -123,8 +111,7 @@ class PingComplete:
     payload: bytes
 
 
-@record
-class JoinFinished:
+class JoinFinished(Record):
     """One target of `join` was merged (`error` None) or not."""
 
     id: int
@@ -132,8 +119,7 @@ class JoinFinished:
     error: str | None
 
 
-@record
-class BroadcastFinished:
+class BroadcastFinished(Record):
     """What `leave` or `update_meta` announced has had all its transmissions, or the time-out came first."""
 
     ticket: int
@@ -149,8 +135,7 @@ class LogLevel(enum.Enum):
     ERROR = "error"
 
 
-@record
-class LogLine:
+class LogLine(Record):
     """Something for the operator. `event` is a name of the event table, or "" for a plain message."""
 
     level: LogLevel

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import SwimConfig
 from pyconsul_agent.swim.effects import Node
@@ -17,8 +17,7 @@ from pyconsul_agent.swim.members import Membership
 from pyconsul_agent.swim.timing import extra_pings
 
 
-@record
-class _Waiting:
+class _Waiting(Record):
     """A ping that waits for its answer."""
 
     node: Node

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 KEY_LENGTHS = frozenset({16, 24, 32})
 KEYS_MAX = 256
@@ -20,8 +20,7 @@ def check_key(key: bytes) -> None:
         raise KeyringError("key size must be 16, 24 or 32 bytes")
 
 
-@record
-class Keyring:
+class Keyring(Record):
     """Keys, primary first. Operations return the ring that results; decrypt with every key in this order."""
 
     keys: tuple[bytes, ...]

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import replace
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
 from pyconsul_agent.swim.config import MEMBERS_MAX, META_BYTES_MAX, SwimConfig

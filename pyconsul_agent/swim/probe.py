@@ -9,10 +9,8 @@ Protocol: docs/protocol/gossip.md, sections 3.2 and 7.4.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import PENDING_ACKS_MAX, SwimConfig
 from pyconsul_agent.swim.effects import Effect, LogLevel, Node, PingComplete, StreamPurpose, log_event, log_line
@@ -40,8 +38,7 @@ FOLLOW_UPS_MAX = 32
 """Probes beside the regular one at a time; what does not answer beyond that is left to others."""
 
 
-@dataclass(slots=True)
-class _Probe:
+class _Probe(MutableRecord):
     """The probe that runs."""
 
     node: Node
@@ -60,8 +57,7 @@ class _Probe:
     """We stood still meanwhile: silence proves nothing."""
 
 
-@record
-class _Relay:
+class _Relay(Record):
     """A ping sent on behalf of `asker`."""
 
     asker: Address

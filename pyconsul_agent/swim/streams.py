@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.swim.config import META_BYTES_MAX, SwimConfig
 from pyconsul_agent.swim.delegate import Delegate
 from pyconsul_agent.swim.effects import (
@@ -36,8 +36,7 @@ DRIVER_GRACE_S = 5.0
 """After its deadline a stream that the driver never reported is taken as failed, so the book cannot grow."""
 
 
-@record
-class OpenedStream:
+class OpenedStream(Record):
     """One stream of the book."""
 
     purpose: StreamPurpose

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Literal
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 Role = Literal["server", "client"]
 Fields = Mapping[str, object]
@@ -17,8 +17,7 @@ Fields = Mapping[str, object]
 TRACE, DEBUG, INFO, WARN, ERROR = range(5)
 
 
-@record
-class Line:
+class Line(Record):
     """One log line before rendering. `module` is the logger's name (modern) or the subsystem (classic)."""
 
     level: int
@@ -27,8 +26,7 @@ class Line:
     pairs: tuple[tuple[str, object], ...] = ()
 
 
-@record
-class Console:
+class Console(Record):
     """A line of the classic console. `held_only`: part of the start-up screen, not printed once the agent runs."""
 
     text: str
@@ -36,8 +34,7 @@ class Console:
     is_warning: bool = False
 
 
-@record
-class Texts:
+class Texts(Record):
     """Both renderings of one event."""
 
     modern: tuple[Line, ...] = ()

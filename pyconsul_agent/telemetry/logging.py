@@ -16,13 +16,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
-from dataclasses import field
 from datetime import tzinfo
 from typing import Any
 
 import structlog
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.telemetry.events import DEBUG, ERROR, INFO, TRACE, WARN, Line, Role, Texts, expand, subsystem_of
 from pyconsul_agent.telemetry.renderers import RENDERERS, Format, Record
 
@@ -88,8 +87,7 @@ class Logger(structlog.BoundLoggerBase):
 # --- the stream ----------------------------------------------------------------------------------------------------
 
 
-@dataclass(eq=False)
-class Monitor:
+class Monitor(MutableRecord, eq=False, dict=True):
     """One subscriber's queue. `wake` is called after each line; `take` empties the queue.
 
     `dropped` counts the lines that this reader was too slow for.

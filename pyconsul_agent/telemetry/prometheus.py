@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES
 
 Labels = tuple[tuple[str, str], ...]
@@ -14,8 +13,7 @@ EXPONENT_MIN, EXPONENT_END = -4, 6
 """Outside of this range Go writes an exponent."""
 
 
-@dataclass(slots=True)
-class Family:
+class Family(MutableRecord):
     """All series of one name. `kind` is gauge, counter or summary."""
 
     kind: str

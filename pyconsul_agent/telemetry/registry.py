@@ -14,13 +14,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
 from datetime import UTC, datetime
 from operator import mul
 from typing import Any, Protocol
 
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, Recent, Ticks
 
 INTERVAL_S = 10
@@ -35,8 +33,7 @@ Labels = tuple[tuple[str, str], ...]
 Key = tuple[str, Labels]
 
 
-@dataclass(slots=True)
-class Aggregate:
+class Aggregate(MutableRecord):
     """A sum with what is needed for mean and deviation."""
 
     count: int = 0
@@ -69,8 +66,7 @@ class Aggregate:
         return math.sqrt(max(variance, 0.0))
 
 
-@dataclass(slots=True)
-class Interval:
+class Interval(MutableRecord):
     """What happened in one interval; `start` in whole seconds of the wall clock."""
 
     start: int
@@ -156,8 +152,7 @@ class Series:
         return taken
 
 
-@record
-class Declared:
+class Declared(Record):
     """A name that Prometheus is shown from the start; `kind` is gauge, counter or summary."""
 
     name: str

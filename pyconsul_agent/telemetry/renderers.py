@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from json import dumps
 from typing import Literal
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record as BaseRecord
 from pyconsul_agent.telemetry.events import Line, Texts
 
 Format = Literal["modern", "classic", "json"]
@@ -28,8 +28,7 @@ _NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERROR")
 _CLASSIC_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(BaseRecord):
     """What happened, with the lines of both generations of texts."""
 
     wall_ns: int

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.watch.plan import BadWatch, News
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -23,15 +23,13 @@ OUTPUT_BYTES_MAX = 4096
 """So much of a handler's output is logged by an agent."""
 
 
-@record
-class Script:
+class Script(Record):
     """A program with its arguments."""
 
     arguments: tuple[str, ...]
 
 
-@record
-class HTTP:
+class HTTP(Record):
     """A request."""
 
     url: str

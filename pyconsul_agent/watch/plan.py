@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import field
 from typing import Any
 
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.watch import shapes
 from pyconsul_agent.wire.go import gojson
 
@@ -28,8 +26,7 @@ class BadWatch(Exception):
     """The parameters make no watch; the text is Consul's."""
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(Record):
     """A GET of the HTTP API. `query` values may be lists; `token` goes into the header."""
 
     path: str
@@ -37,8 +34,7 @@ class Request:
     token: str = field(default="", repr=False)
 
 
-@record
-class News:
+class News(Record):
     """What a handler is called with: the decoded value in the order of its keys, and the index."""
 
     value: Any
@@ -53,16 +49,14 @@ class News:
         return gojson.indent(gojson.dump(self.value)).decode("utf-8", "surrogateescape").rstrip("\n")
 
 
-@record
-class Failure:
+class Failure(Record):
     """An answer or a transport that failed: what to log, and how long to wait."""
 
     text: str
     retry_s: float
 
 
-@dataclass(slots=True)
-class Plan:
+class Plan(MutableRecord):
     """A watch under way. `parameters` are those of the definition without its handler."""
 
     kind: str

@@ -16,12 +16,12 @@ ordinary map, in which one field means something else when it is nil than when i
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from typing import Any
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry
 from pyconsul_agent.structs.config_kinds import BOUND_API_GATEWAY, ConfigEntry, form_of, kind_of

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import field
 from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConsulError, DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.record import Record as BaseRecord
 
 A, NS, CNAME, SOA, PTR, MX, TXT, AAAA, SRV, OPT, DS, AXFR, ANY = 1, 2, 5, 6, 12, 15, 16, 28, 33, 41, 43, 252, 255
 IN = 1
@@ -89,20 +89,15 @@ class Record(NamedTuple):
     cls: int = IN
 
 
-@dataclass(slots=True)
-class Edns:
+class Edns(MutableRecord):
     """What a query's OPT record says that matters here. `ecs` is (family, source length, address octets)."""
 
     udp_size: int
     ecs: tuple[int, int, bytes] | None = None
 
 
-@dataclass(slots=True)
-class Query:
-    """An acceptable query. `name` is None for a message that ended after its header.
-
-    Never changed, but not frozen: that would double the time that reading one takes.
-    """
+class Query(BaseRecord):
+    """An acceptable query. `name` is None for a message that ended after its header."""
 
     id: int
     flags: int
@@ -110,12 +105,11 @@ class Query:
     type: int
     cls: int
     edns: Edns | None = None
-    question: bytes = field(default=b"", compare=False)
+    question: bytes = b""
     """The question section as it came, if the query is of the usual form."""
 
 
-@dataclass(slots=True)
-class Message:
+class Message(MutableRecord):
     """A whole message. `question` is (name, type, class)."""
 
     id: int

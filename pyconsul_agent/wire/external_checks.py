@@ -13,7 +13,7 @@ import json
 from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 
@@ -35,8 +35,7 @@ PROBLEMS = {
 }
 
 
-@record
-class Report:
+class Report(Record):
     """What one agent says of its share. Checks are named by `digest`."""
 
     session: str

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import typing
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
-from pyconsul_agent.structs.base import fill
+from pyconsul_agent.record import fields, fill, is_record
 
 DERIVED = frozenset({b"Hash", b"TemplateID"})
 """Fields that only repeat what others say."""
@@ -44,14 +43,14 @@ def is_set(key: object, item: Any) -> bool:
 def shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
     """The names of a struct's fields; and of those that hold structs the name, the struct, and whether in a map."""
     hints = typing.get_type_hints(form)
-    named = {each.metadata["wire"].encode(): hints[each.name] for each in dataclasses.fields(form)}
+    named = {each.metadata["wire"].encode(): hints[each.name] for each in fields(form)}
     nested = [(key, *inner) for key, hint in named.items() if (inner := _struct_in(hint))]
     return DERIVED.union(named), nested
 
 
 def _struct_in(hint: Any) -> tuple[Any, bool] | None:
-    if dataclasses.is_dataclass(hint):
-        return (hint, False) if all("wire" in each.metadata for each in dataclasses.fields(hint)) else None
+    if is_record(hint):
+        return (hint, False) if all("wire" in each.metadata for each in fields(hint)) else None
     for argument in typing.get_args(hint):
         if inner := _struct_in(argument):
             return inner[0], inner[1] or typing.get_origin(hint) is Mapping

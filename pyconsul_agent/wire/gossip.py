@@ -12,17 +12,16 @@ what a message means is known to `swim`. Protocol: docs/protocol/gossip.md, sect
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import ipaddress
 from collections.abc import Callable
 from functools import cache, lru_cache
-from typing import Any, TypeVar, cast, dataclass_transform
+from typing import Any, TypeVar, cast
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, fields
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, encode
 
@@ -39,16 +38,6 @@ MAP_KEYS_MAX = 64
 ADDRESSES_REMEMBERED = 4096
 """Address texts whose bytes are kept: every packet carries a few of them, and they are always the same."""
 UINT16_MAX, UINT32_MAX = (1 << 16) - 1, (1 << 32) - 1
-
-ClassT = TypeVar("ClassT")
-
-
-@dataclass_transform(frozen_default=True, field_specifiers=(wire,))
-def message(cls: type[ClassT]) -> type[ClassT]:
-    """A message: as `structs.base.struct`, immutable by type checking because packets bring them by the hundred, but
-    its fields may be given by position.
-    """
-    return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
 class MessageType(enum.IntEnum):
@@ -80,8 +69,7 @@ class NodeState(enum.IntEnum):
     LEFT = 3
 
 
-@message
-class Ping:
+class Ping(Record):
     """Are you there? `source_*` say where to answer; absent ones mean the sender of the datagram."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
@@ -91,8 +79,7 @@ class Ping:
     source_node: str = wire("SourceNode", default="", omit_zero=True)
 
 
-@message
-class IndirectPing:
+class IndirectPing(Record):
     """Ask it for me. With `nack` the asked one says when it got no answer either."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
@@ -105,30 +92,26 @@ class IndirectPing:
     source_node: str = wire("SourceNode", default="", omit_zero=True)
 
 
-@message
-class Ack:
+class Ack(Record):
     """I am here; the payload is serf's coordinate."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
     payload: bytes | None = wire("Payload", default=None)
 
 
-@message
-class Nack:
+class Nack(Record):
     """It did not answer me either (but I am here)."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
 
 
-@message
-class ErrorReply:
+class ErrorReply(Record):
     """Answer on a stream to something that cannot be read."""
 
     error: str = wire("Error", default="")
 
 
-@message
-class Suspect:
+class Suspect(Record):
     """`sender` got no answer from `node`."""
 
     incarnation: int = wire("Incarnation", default=0, bits=32)
@@ -136,8 +119,7 @@ class Suspect:
     sender: str = wire("From", default="")
 
 
-@message
-class Alive:
+class Alive(Record):
     """`node` is alive there. `versions` is PMin PMax PCur DMin DMax DCur, one byte each."""
 
     incarnation: int = wire("Incarnation", default=0, bits=32)
@@ -148,8 +130,7 @@ class Alive:
     versions: bytes = wire("Vsn", default=b"")
 
 
-@message
-class Dead:
+class Dead(Record):
     """`node` is dead; when `sender` is the node itself, it left."""
 
     incarnation: int = wire("Incarnation", default=0, bits=32)
@@ -157,15 +138,13 @@ class Dead:
     sender: str = wire("From", default="")
 
 
-@message
-class UserMessage:
+class UserMessage(Record):
     """A message of the layer above, opaque here."""
 
     data: bytes
 
 
-@message
-class PushNodeState:
+class PushNodeState(Record):
     """One node record in a push/pull."""
 
     name: str = wire("Name", default="")
@@ -177,8 +156,7 @@ class PushNodeState:
     versions: bytes = wire("Vsn", default=b"")
 
 
-@message
-class PushPull:
+class PushPull(Record):
     """Everything one side knows: its node records and the state of the layer above."""
 
     join: bool
@@ -294,16 +272,13 @@ def _bytes_of(items: list[Any]) -> bytes:
 def _names(form: Any) -> tuple[tuple[bytes, bool], ...]:
     """The fields of `form` in Go's order, by their name on the wire, and whether they are bytes."""
     return tuple(
-        (field.metadata["wire"].encode(), str(field.type) in ("bytes", "bytes | None"))
-        for field in dataclasses.fields(form)
+        (field.metadata["wire"].encode(), str(field.type) in ("bytes", "bytes | None")) for field in fields(form)
     )
 
 
 @cache
 def _widths(form: Any) -> tuple[tuple[str, int], ...]:
-    return tuple(
-        (field.name, 1 << field.metadata["bits"]) for field in dataclasses.fields(form) if "bits" in field.metadata
-    )
+    return tuple((field.name, 1 << field.metadata["bits"]) for field in fields(form) if "bits" in field.metadata)
 
 
 # --- the frequent ones ----------------------------------------------------------------------------------------

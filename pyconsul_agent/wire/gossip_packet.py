@@ -16,12 +16,11 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Sequence
-from dataclasses import field
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.wire.gossip import MessageType, checked, message, unpack_first
+from pyconsul_agent.wire.gossip import MessageType, checked, unpack_first
 from pyconsul_agent.wire.lzw import compress, decompress
 from pyconsul_agent.wire.msgpack import encode
 
@@ -36,16 +35,14 @@ COMPRESSION_RATIO_MAX = 256
 """Node lists and tags compress by 2 to 30; what grows by more, and beyond one datagram's bound, is a bomb."""
 
 
-@message
-class Compressed:
+class Compressed(Record):
     """The map of a compress message. Algorithm 0, LZW, is the only one."""
 
     algorithm: int = wire("Algo", 0, bits=8)
     buffer: bytes = wire("Buf", b"")
 
 
-@dataclass(slots=True)
-class PacketParts:
+class PacketParts(MutableRecord):
     """What was inside a datagram: whole messages in order, and what had to be given up."""
 
     messages: list[bytes] = field(default_factory=list)

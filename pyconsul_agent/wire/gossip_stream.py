@@ -19,7 +19,8 @@ from typing import Any
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record, wire
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.gossip import (
     FORM_OF,
     UNPACK_ERRORS,
@@ -58,8 +59,7 @@ COMPRESS_BELOW = 64 * 1024
 _SINGLE_TYPES = frozenset({MessageType.PING, MessageType.ACK, MessageType.ERROR})
 
 
-@record
-class PushPullHeader:
+class PushPullHeader(Record):
     """What a push/pull announces."""
 
     nodes: int = wire("Nodes", 0)
@@ -67,8 +67,7 @@ class PushPullHeader:
     join: bool = wire("Join", False)
 
 
-@record
-class UserStreamHeader:
+class UserStreamHeader(Record):
     """What a user message on a stream announces."""
 
     length: int = wire("UserMsgLen", 0)
@@ -272,8 +271,7 @@ class _Body:
         return len(self._raw) >= length
 
 
-@record
-class _Value:
+class _Value(Record):
     """One unpacked value, so that nil is not taken for nothing."""
 
     value: Any

@@ -16,16 +16,14 @@ Knows no connection and no meaning of a command.
 
 from __future__ import annotations
 
-import dataclasses
 import ipaddress
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.member import OURS, Member
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, plain, unpack
@@ -41,8 +39,7 @@ DEPTH_MAX = 16
 UINT64_MAX = 2**64 - 1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RequestHeader:
+class RequestHeader(Record, kw_only=True):
     """What every request begins with. `token` since 0.6."""
 
     command: str = wire("Command", "")
@@ -50,74 +47,64 @@ class RequestHeader:
     token: str = wire("Token", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResponseHeader:
+class ResponseHeader(Record, kw_only=True):
     """What every answer begins with; no error is success."""
 
     seq: int = wire("Seq", 0)
     error: str = wire("Error", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Handshake:
+class Handshake(Record, kw_only=True):
     """Body of `handshake`."""
 
     version: int = wire("Version", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForceLeave:
+class ForceLeave(Record, kw_only=True):
     """Body of `force-leave`."""
 
     node: str = wire("Node", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Join:
+class Join(Record, kw_only=True):
     """Body of `join`."""
 
     existing: tuple[str, ...] | None = wire("Existing", None)
     wan: bool = wire("WAN", False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Joined:
+class Joined(Record, kw_only=True):
     """Answer to `join`: how many addresses answered."""
 
     num: int = wire("Num", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Monitor:
+class Monitor(Record, kw_only=True):
     """Body of `monitor`."""
 
     log_level: str = wire("LogLevel", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogRecord:
+class LogRecord(Record, kw_only=True):
     """One line of a monitor's stream, without line end."""
 
     log: str = wire("Log", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stop:
+class Stop(Record, kw_only=True):
     """Body of `stop`: the Seq of the monitor to end."""
 
     stop: int = wire("Stop", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyOperation:
+class KeyOperation(Record, kw_only=True):
     """Body of the keyring commands; `relay_factor` since 0.7."""
 
     key: str = wire("Key", "")
     relay_factor: int = wire("RelayFactor", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberRow:
+class MemberRow(Record, kw_only=True):
     """A member; `address` is 4 or 16 bytes, `status` a word."""
 
     name: str = wire("Name", "")
@@ -133,15 +120,13 @@ class MemberRow:
     delegate_current: int = wire("DelegateCur", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Members:
+class Members(Record, kw_only=True):
     """Answer to `members-lan` and `members-wan`."""
 
     members: tuple[MemberRow, ...] | None = wire("Members", None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyringInfo:
+class KeyringInfo(Record, kw_only=True):
     """How a keyring operation went in one pool; `pool` is LAN or WAN."""
 
     datacenter: str = wire("Datacenter", "")
@@ -150,8 +135,7 @@ class KeyringInfo:
     error: str = wire("Error", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyringEntry:
+class KeyringEntry(Record, kw_only=True):
     """A key, and how many nodes of the pool have it."""
 
     datacenter: str = wire("Datacenter", "")
@@ -160,8 +144,7 @@ class KeyringEntry:
     count: int = wire("Count", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyringMessage:
+class KeyringMessage(Record, kw_only=True):
     """What one node said."""
 
     datacenter: str = wire("Datacenter", "")
@@ -170,8 +153,7 @@ class KeyringMessage:
     message: str = wire("Message", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyringAnswer:
+class KeyringAnswer(Record, kw_only=True):
     """Answer to the keyring commands; what is empty travels as nil."""
 
     keys: tuple[KeyringEntry, ...] | None = wire("Keys", None)
@@ -234,7 +216,7 @@ def decode_header(value: object, before: RequestHeader) -> RequestHeader:
     return header
 
 
-_HEADER_NAMES = tuple((field.metadata["wire"].encode(), field.name) for field in dataclasses.fields(RequestHeader))
+_HEADER_NAMES = tuple((field.metadata["wire"].encode(), field.name) for field in fields(RequestHeader))
 
 
 def is_header(value: object) -> bool:
@@ -246,7 +228,7 @@ def _as_map(form: type, value: object) -> object:
     """An array of the fields in declared order as the map that it stands for; surplus items are skipped."""
     if not isinstance(value, list):
         return value
-    names = [field.metadata["wire"].encode() for field in dataclasses.fields(form)]
+    names = [field.metadata["wire"].encode() for field in fields(form)]
     return dict(zip(names, value, strict=False))
 
 
@@ -260,7 +242,7 @@ _RANGES: Mapping[str, tuple[int, int]] = {
 
 
 def _check_ranges(body: Any) -> None:
-    for field in dataclasses.fields(body):
+    for field in fields(body):
         low, high = _RANGES.get(field.name, (0, 0))
         if high and not low <= getattr(body, field.name) <= high:
             raise DecodeError(f"{field.metadata['wire']} is out of range")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import base64
 import hashlib
 import zlib
-from dataclasses import field
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 
 FINGERPRINT_BYTES, SECRET_BYTES, CHECKSUM_BYTES = 32, 24, 4
 BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
@@ -18,8 +17,7 @@ FORM = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
 BODY = patterns.pattern(r"[a-z2-7]*")
 
 
-@dataclass(frozen=True, slots=True)
-class JoinToken:
+class JoinToken(Record):
     """`authority` is the fingerprint of the CA, in hex. Servers go by the role that they have stored, not by `role`."""
 
     role: str

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import asdict
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, asdict
 
 FILE_BYTES_MAX = 64 * 1024
 
 
-@record
-class KnownServer:
+class KnownServer(Record):
     """`address` is that of its LAN gossip, `ip:port`."""
 
     id: str
@@ -26,8 +24,7 @@ class KnownServer:
     address: str
 
 
-@record
-class Memory:
+class Memory(Record):
     """What the file says. `left`: the agent left on purpose, and is not to return by itself."""
 
     servers: tuple[KnownServer, ...] = ()

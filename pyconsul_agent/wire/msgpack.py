@@ -9,7 +9,6 @@ types are taken. A number for text or a float for an integer is refused, as the 
 
 from __future__ import annotations
 
-import dataclasses
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping
@@ -20,17 +19,10 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import compile_function
-from pyconsul_agent.structs.base import (
-    OWN_FORMS,
-    OWN_FORMS_PLUGIN,
-    Duration,
-    Float32,
-    GoTime,
-    Open,
-    written_if,
-)
+from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, written_if
 from pyconsul_agent.wire.field_shapes import keeping_unknown, shape
+from pyconsul_agent.wire.go.compiled import compile_function
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 
 T = TypeVar("T")
@@ -153,7 +145,7 @@ def _opener(kind: type) -> Convert:
         return encode_time
     if kind in OWN_FORMS:
         return _own_form(kind)[0]
-    if kind is not Single and dataclasses.is_dataclass(kind):
+    if kind is not Single and is_record(kind):
         return _fields_opener(kind)
     for base, convert in ((Mapping, dict), (int, int), (str, str)):  # the last two are for enumerations
         if issubclass(kind, base):
@@ -171,9 +163,8 @@ def _own_form(kind: type) -> tuple[Convert, Convert]:
 def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
     """What turns a struct into a map from wire names, in order, to the values of its fields."""
     hints = typing.get_type_hints(kind)
-    fields = sorted(dataclasses.fields(kind), key=lambda field: str(field.metadata["wire"]))
     lines = ["result = {}"]
-    for field in fields:
+    for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
         key, item, hint = repr(field.metadata["wire"]), f"value.{field.name}", hints[field.name]
         line = f"result[{key}] = Single({item})" if hint is Float32 else f"result[{key}] = {item}"
         if condition := written_if(field, hint, "omit_zero"):
@@ -184,7 +175,7 @@ def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
             lines.append(line)
     if issubclass(kind, Open):
         lines.append("if '' in result: result = dict(sorted((result.pop('') | result).items()))")
-    return compile_function("value", [*lines, "return result"], {"Single": Single})
+    return compile_function(f"{kind.__name__} to msgpack", [*lines, "return result"], {"Single": Single})
 
 
 # --- decoding -------------------------------------------------------------------------------------------------
@@ -207,7 +198,7 @@ def _builder(form: Any, strict: bool = False) -> Convert:
         return _mapping(_builder(arguments[1], strict))
     if form in OWN_FORMS:
         return _opaque if strict else _own_form(cast(Any, form))[1]
-    if dataclasses.is_dataclass(form):
+    if is_record(form):
         return fields_builder(cast(type, form), strict)
     raise TypeError(f"no msgpack form for {form!r}")
 
@@ -340,14 +331,12 @@ _AS_IS: dict[Any, str] = {
 
 def _compiled_builder(kind: Any, strict: bool) -> Convert:
     """One statement a field: twice as fast as a loop over them, and decoding is most of the time of a call."""
-    hints, names = typing.get_type_hints(kind), {"new": object.__new__, "kind": kind, "no_map": _no_map, "zero": kind()}
-    lines = ["if type(value) is not dict: return no_map(kind, value)", "made, get = new(kind), value.get"]
+    hints, names = typing.get_type_hints(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
+    lines = ["if type(value) is not dict: return no_map(kind, value)", "get = value.get"]
     if strict:
         names |= {"covers": shape(kind)[0].issuperset, "MayLoseFields": MayLoseFields}
         lines.append("if not covers(value): raise MayLoseFields")
-    is_frozen = kind.__setattr__ is not object.__setattr__
-    assignment = "object.__setattr__(made, {!r}, {})" if is_frozen else "made.{} = {}"
-    for field in dataclasses.fields(kind):
+    for field in fields(kind):
         name, hint = field.name, hints[field.name]
         names[f"zero_{name}"] = getattr(names["zero"], name)
         names[f"build_{name}"] = partial(_resolve, names, f"build_{name}", hint, strict)
@@ -356,8 +345,9 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
             built = f"item.decode('utf-8', {TEXT_ERRORS!r}) if type(item) is bytes else {built}"
         elif hint in _AS_IS:
             built = f"item if type(item) is {_AS_IS[hint]} else {built}"
-        lines += [f"item = get({field.metadata['wire'].encode()!r})", assignment.format(name, built)]
-    return compile_function("value", [*lines, "return made"], names)
+        lines += [f"item = get({field.metadata['wire'].encode()!r})", f"field_{name} = {built}"]
+    lines.append(f"return kind({', '.join(f'{each.name}=field_{each.name}' for each in fields(kind))})")
+    return compile_function(f"{kind.__name__} from msgpack{', strictly' if strict else ''}", lines, names)
 
 
 def _resolve(names: dict[str, Any], name: str, hint: Any, strict: bool, value: Any) -> Any:

@@ -22,7 +22,8 @@ import msgpack
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import UNSENT_PREFIX, DecodeError, RPCError, bounded
-from pyconsul_agent.structs.base import record, wire
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.msgpack import decode, encode
 
 HeaderT = TypeVar("HeaderT")
@@ -57,16 +58,14 @@ class FirstByte(enum.IntEnum):
     RAFT_FORWARDING = 9
 
 
-@record
-class RequestHeader:
+class RequestHeader(Record):
     """`seq` is the caller's and echoed unchanged."""
 
     seq: int = wire("Seq", 0)
     method: str = wire("ServiceMethod", "")
 
 
-@record
-class ResponseHeader:
+class ResponseHeader(Record):
     """`error` is empty on success."""
 
     error: str = wire("Error", "")

@@ -5,8 +5,7 @@ All of it gives the bytes that `wire.msgpack` would give, or None.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire import msgpack

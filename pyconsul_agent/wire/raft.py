@@ -12,13 +12,12 @@ This package does not know what any message is good for.
 
 from __future__ import annotations
 
-from dataclasses import fields
 from functools import cache, lru_cache
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, fields
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -297,8 +296,7 @@ def decode_peers(data: bytes) -> Configuration:
 # --- chunks of large commands -----------------------------------------------------------------------------------
 
 
-@record
-class ChunkInfo:
+class ChunkInfo(Record):
     """An entry's `extensions` when its data is one piece of a larger command (protobuf).
 
     | field | type   | meaning                                             |

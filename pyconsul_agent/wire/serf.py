@@ -18,14 +18,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from dataclasses import field
 from typing import Any, ClassVar, TypeVar, cast
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.record import Record, field
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, pack, plain
 
@@ -53,8 +52,7 @@ _PING_VERSION_BYTE = bytes([PING_VERSION])
 # --- messages -------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaveIntent:
+class LeaveIntent(Record, kw_only=True):
     """`node` is about to leave, or shall be taken as left; `prune` erases it at once."""
 
     TYPE: ClassVar[int] = 0
@@ -63,8 +61,7 @@ class LeaveIntent:
     prune: bool = wire("Prune", False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JoinIntent:
+class JoinIntent(Record, kw_only=True):
     """`node` has joined, or denies having left."""
 
     TYPE: ClassVar[int] = 1
@@ -72,24 +69,21 @@ class JoinIntent:
     node: str = wire("Node", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventBody:
+class EventBody(Record, kw_only=True):
     """Name and payload of a user event in a push/pull."""
 
     name: str = wire("Name", "")
     payload: bytes | None = wire("Payload", None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventSlot:
+class EventSlot(Record, kw_only=True):
     """The user events of one Lamport time."""
 
     ltime: int = wire("LTime", 0)
     events: tuple[EventBody, ...] | None = wire("Events", None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PushPullState:
+class PushPullState(Record, kw_only=True):
     """Serf's part of a push/pull: clocks, the status time of every member, recent user events (ring, gaps are None)."""
 
     TYPE: ClassVar[int] = 2
@@ -101,8 +95,7 @@ class PushPullState:
     query_ltime: int = wire("QueryLTime", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UserEventMessage:
+class UserEventMessage(Record, kw_only=True):
     """A user event; `coalesce` allows receivers to deliver only the newest of a name."""
 
     TYPE: ClassVar[int] = 3
@@ -112,8 +105,7 @@ class UserEventMessage:
     coalesce: bool = wire("CC", False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Query:
+class Query(Record, kw_only=True):
     """A question to all nodes that pass every filter; answers go to `address`:`port`. `timeout` in nanoseconds."""
 
     TYPE: ClassVar[int] = 4
@@ -130,8 +122,7 @@ class Query:
     payload: bytes | None = wire("Payload", None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueryResponse:
+class QueryResponse(Record, kw_only=True):
     """An answer to a query, or (flag 1) the mere sign that it arrived."""
 
     TYPE: ClassVar[int] = 5
@@ -142,8 +133,7 @@ class QueryResponse:
     payload: bytes | None = wire("Payload", None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConflictResponse:
+class ConflictResponse(Record, kw_only=True):
     """Payload that answers `_serf_conflict`: what the answering node knows of that name. See `encode_conflict`."""
 
     TYPE: ClassVar[int] = 6
@@ -160,16 +150,14 @@ class ConflictResponse:
     delegate_current: int = wire("DelegateCur", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyRequest:
+class KeyRequest(Record, kw_only=True):
     """Payload of a key-management query; the key is empty for list-keys."""
 
     TYPE: ClassVar[int] = 7
     key: bytes | None = wire("Key", None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyResponse:
+class KeyResponse(Record, kw_only=True):
     """Payload that answers a key-management query; keys are base64 text."""
 
     TYPE: ClassVar[int] = 8
@@ -179,8 +167,7 @@ class KeyResponse:
     primary_key: str = wire("PrimaryKey", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RelayAddress:
+class RelayAddress(Record, kw_only=True):
     """Go's net.UDPAddr."""
 
     ip: bytes | None = wire("IP", None)
@@ -188,8 +175,7 @@ class RelayAddress:
     zone: str = wire("Zone", "")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Relay:
+class Relay(Record, kw_only=True):
     """`inner`, a serf message with its type byte, is to be forwarded to `destination` as it is."""
 
     TYPE: ClassVar[int] = 9
@@ -281,15 +267,13 @@ def decode_conflict(data: bytes) -> ConflictResponse | None:
 # --- filters --------------------------------------------------------------------------------------------------
 
 
-@struct
-class NodeFilter:
+class NodeFilter(GoStruct):
     """Only these nodes are asked."""
 
     names: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TagFilter:
+class TagFilter(Record, kw_only=True):
     """Only nodes whose tag matches are asked: RE2, unanchored, on the value ("" when the tag is missing)."""
 
     tag: str = wire("Tag", "")
@@ -373,8 +357,7 @@ def decode_coordinate(payload: bytes) -> VivaldiCoordinate:
 CONSUL_EVENT_VERSION = 1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsulEvent:
+class ConsulEvent(Record, kw_only=True):
     """Payload of a `consul:event:<name>` user event. Filters are regular expressions, empty when absent."""
 
     id: str = wire("ID", "")

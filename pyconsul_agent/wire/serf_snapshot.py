@@ -11,15 +11,12 @@ follows the last one. What to write when is `serf.snapshot`'s; who touches the d
 
 from __future__ import annotations
 
-from dataclasses import field
-
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, field
 
 SNAPSHOT_CLOCK_MAX = (1 << 64) - 1
 
 
-@record
-class SnapshotState:
+class SnapshotState(Record):
     """What a snapshot says: last known address ("ip:port") of every alive node, and three clocks (0: unknown)."""
 
     alive: dict[str, str] = field(default_factory=dict)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import types
 import typing
 from collections.abc import Mapping
-from dataclasses import fields
 from functools import cache
 from io import BytesIO
 from typing import Any, TypeVar
@@ -13,6 +12,7 @@ from typing import Any, TypeVar
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import fields
 from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, Steps, batches, rows_in
 from pyconsul_agent.wire.msgpack import build, decode, encode, opened
 

@@ -23,7 +23,7 @@ from functools import cache
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.raft import NUMBER_MAX, SERVERS_MAX, decode_peers, encode_peers
 
@@ -53,8 +53,7 @@ READING_FAILED = "failed reading snapshot: "
 # --- meta.json --------------------------------------------------------------------------------------------------
 
 
-@record
-class Checksums:
+class Checksums(Record):
     """What meta.json on disk says of state.bin. Consul writes `crc64`; we add `sha256`, which is quick to compute."""
 
     crc64: bytes = b""

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Container, Iterable, Iterator
-from dataclasses import field
 from typing import Any
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -65,8 +64,7 @@ NAMES: dict[int, str] = {
 }
 
 
-@dataclass(slots=True)
-class Count:
+class Count(MutableRecord):
     """How many records of a name there are, and their bytes."""
 
     count: int = 0
@@ -78,8 +76,7 @@ class Count:
         self.size += size
 
 
-@dataclass(slots=True)
-class Census:
+class Census(MutableRecord):
     """What a stream holds, by record type and, if asked for, by the first parts of keys."""
 
     types: dict[str, Count] = field(default_factory=dict)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.protobuf import (
     FIXED32,
     FIXED64,
@@ -109,8 +109,7 @@ def packed(type_url: str, document: Document) -> bytes:
     return bytes_field(1, type_url.encode()) + bytes_field(2, encode(type_url, document))
 
 
-@dataclass(frozen=True, slots=True)
-class Resource:
+class Resource(Record):
     """`body` is `packed`. `fallback` is sent instead if Envoy rejects this one.
 
     `rules` is a digest of the intentions in a listener, which must not stay in force with other ones.
@@ -122,8 +121,7 @@ class Resource:
     rules: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class DeltaResponse:
+class DeltaResponse(Record):
     """Envoy's `DeltaDiscoveryResponse`."""
 
     type_url: str
@@ -140,16 +138,14 @@ class DeltaResponse:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class EnvoyNode:
+class EnvoyNode(Record):
     """Who asks. `version` is major and minor, None for a client that does not tell."""
 
     id: str = ""
     version: tuple[int, int] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class DeltaRequest:
+class DeltaRequest(Record):
     """Envoy's `DeltaDiscoveryRequest`. With a nonce it acknowledges a response, or with `error` rejects it."""
 
     type_url: str = ""

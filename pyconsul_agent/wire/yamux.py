@@ -12,9 +12,8 @@ servers stop accepting streams while they wait for the first byte of a new one.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.wire.yamux_frames import (
     ACK,
     FIN,
@@ -54,8 +53,7 @@ CLOSE_TIMEOUT_S = 300.0
 _DATA = int(FrameType.DATA)
 
 
-@dataclass(slots=True)
-class _Stream:
+class _Stream(MutableRecord):
     id: int
     send_window: int = WINDOW_BYTES
     receive_window: int = WINDOW_BYTES

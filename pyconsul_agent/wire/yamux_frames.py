@@ -16,7 +16,7 @@ from __future__ import annotations
 import enum
 import struct
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 HEADER = struct.Struct(">BBHII")
 VERSION = 0
@@ -46,56 +46,48 @@ def encode_header(kind: int, flags: int, stream: int, length: int) -> bytes:
     return HEADER.pack(VERSION, kind, flags, stream, length)
 
 
-@record
-class StreamOpened:
+class StreamOpened(Record):
     """The peer opened a stream. `accept` or `reset` it; its data may come before that."""
 
     stream: int
 
 
-@record
-class StreamAcked:
+class StreamAcked(Record):
     """The peer accepted a stream opened here."""
 
     stream: int
 
 
-@record
-class StreamData:
+class StreamData(Record):
     """Bytes of a stream. Each must be given back to `consume` once it has been used up."""
 
     stream: int
     data: bytes
 
 
-@record
-class StreamFinished:
+class StreamFinished(Record):
     """The peer sends no more on this stream."""
 
     stream: int
 
 
-@record
-class StreamReset:
+class StreamReset(Record):
     """The peer dropped the stream; nothing more comes or goes on it."""
 
     stream: int
 
 
-@record
-class StreamDrained:
+class StreamDrained(Record):
     """Everything given to `send` has been framed."""
 
     stream: int
 
 
-@record
-class GoneAway:
+class GoneAway(Record):
     """The peer takes no new streams; those that exist go on."""
 
 
-@record
-class SessionEnded:
+class SessionEnded(Record):
     """The session is over and all its streams with it. The last event."""
 
     reason: str

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import field
 from typing import Any
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.structs.unsupported import BOOTSTRAP_TEMPLATE
 from pyconsul_agent.wire.xds import Document
@@ -26,8 +25,7 @@ LABEL = "[^.]+"
 CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datacenter", "routing_type", "trust_domain")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Bootstrap:
+class Bootstrap(Record, kw_only=True):
     """`agent` and `admin` are Envoy's addresses; `tls` is the common TLS context towards the agent."""
 
     proxy_id: str

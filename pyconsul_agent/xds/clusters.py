@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryGraphNode, DiscoveryTarget

@@ -8,10 +8,9 @@ other. A listener is removed when Envoy rejects every form of it that has the cu
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, DeltaRequest, DeltaResponse, Resource
 
 NAME_CHARACTERS_MAX = 1024 * 1024
@@ -23,8 +22,7 @@ Resources = Mapping[str, Mapping[str, Resource]]
 """By type and name."""
 
 
-@dataclass(slots=True)
-class _Subscription:
+class _Subscription(MutableRecord):
     """`names` None means all. `versions` are those last sent; `suspects` were in a rejected response.
 
     `rules` are those of the listeners that Envoy has accepted.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import NodeService, Upstream
 from pyconsul_agent.structs.config_routing import (

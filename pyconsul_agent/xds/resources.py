@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.central_config import TRANSPARENT
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.unsupported import Unsupported

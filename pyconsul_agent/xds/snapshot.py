@@ -10,9 +10,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
@@ -24,8 +23,7 @@ from pyconsul_agent.structs.intention import Intention
 Instances = Mapping[str, Sequence[CheckServiceNode]]
 
 
-@dataclass(frozen=True, slots=True)
-class ResolvedUpstream:
+class ResolvedUpstream(Record):
     """An upstream with its chain, and the instances by the ID of their target."""
 
     upstream: Upstream
@@ -33,8 +31,7 @@ class ResolvedUpstream:
     instances: Instances
 
 
-@dataclass(frozen=True, slots=True)
-class ExternalService:
+class ExternalService(Record):
     """A service behind a terminating gateway, with its instances by subset; the subset "" has all."""
 
     link: GatewayService
@@ -42,8 +39,7 @@ class ExternalService:
     instances: Instances
 
 
-@dataclass(frozen=True, slots=True)
-class Destination:
+class Destination(Record):
     """A service for which the proxy takes connections from the mesh. `default_allow` holds where no intention does."""
 
     name: str
@@ -54,8 +50,7 @@ class Destination:
     external: ExternalService | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProxySnapshot:
+class ProxySnapshot(Record, kw_only=True):
     """`leaf` is the proxy's own, for upstreams. Unless `is_complete`, some parts are still being looked up."""
 
     service: NodeService

@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from unittest import mock
 
@@ -15,6 +15,7 @@ from pyconsul_agent.agent.cache import HEALTH_NODES, Cache
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.sim.cluster import Cluster

@@ -6,7 +6,6 @@ servers that did it still run. Every operation is also a JSON line in a file, fa
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import time
 from collections.abc import Iterable
@@ -14,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from pyconsul_agent.record import fields
 from pyconsul_agent.sim.history import Operation
 
 Calm = list[tuple[float, float]]
@@ -79,12 +79,12 @@ class Recorder:
 
 def line(operation: Operation) -> str:
     """One line of JSON, fields without a value left out."""
-    fields = {
+    shown = {
         name: value
-        for name in (each.name for each in dataclasses.fields(Operation))
+        for name in (each.name for each in fields(Operation))
         if (value := getattr(operation, name)) not in ("", 0, None) or (name == "guard" and value == 0)
     }
-    return json.dumps(fields) + "\n"
+    return json.dumps(shown) + "\n"
 
 
 def read_lines(lines: Iterable[str]) -> tuple[list[Operation], list[dict[str, Any]]]:

@@ -10,7 +10,6 @@ import json
 import sys
 import types
 import typing
-from dataclasses import fields, is_dataclass
 from functools import partial
 from string import Template
 
@@ -19,6 +18,7 @@ import pytest
 from conformance.acl.matrix import FOLDER, GOSSIP_KEY, NOBODY, Replay
 from pyconsul_agent.acl.methods import METHODS
 from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.catalog import Node, NodeService
@@ -180,9 +180,9 @@ class Walk:
             return self._filled(typing.get_args(form)[0], name, turn)
         if name in ("ops", "entries"):
             return (self._filled(typing.get_args(form)[0], "", turn),)
-        if is_dataclass(form):
+        if is_record(form):
             hints = typing.get_type_hints(form)
-            values = {each.name: self._filled(hints[each.name], each.name, turn) for each in fields(form) if each.init}
+            values = {each.name: self._filled(hints[each.name], each.name, turn) for each in fields(form)}
             return form(**{key: value for key, value in values.items() if value is not None})
         texts = {
             "node": "n1", "address": "10.0.0.1", "state": "any", "key": "app/a", "query_id_or_name": "q-web",

@@ -1,9 +1,8 @@
 """Each checker is silent about a good history and speaks about a spoiled one."""
 
-from dataclasses import replace
-
 import pytest
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.sim.checkers import (
     agreement,
     blocking,

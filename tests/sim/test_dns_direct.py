@@ -3,13 +3,13 @@
 import asyncio
 import random
 from collections import Counter
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 
 from pyconsul_agent.interfaces.dns import direct, lookup, prepared, resolve
 from pyconsul_agent.interfaces.dns.lookup import Lookups
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.telemetry.registry import Series
 from pyconsul_agent.wire import dns, msgpack
@@ -210,7 +210,7 @@ def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_th
             damaged[at : at + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
             data = bytes(damaged)
             if (query := dns.parse_usual_query(data)) is not None:
-                assert query == dns.parse_query(data)
+                assert replace(query, question=b"") == dns.parse_query(data)
                 read += 1
             if (reply := site.leader.agent._dns._plain.own_address(data)) is not None:
                 answered.append((data, reply))

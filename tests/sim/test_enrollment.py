@@ -3,13 +3,13 @@
 import asyncio
 import errno
 import json
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.sim.cluster import DATA_DIR

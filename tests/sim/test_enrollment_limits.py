@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-from dataclasses import replace
 
 import pytest
 
@@ -10,6 +9,7 @@ from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, exchange
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.sim.cluster import DATA_DIR

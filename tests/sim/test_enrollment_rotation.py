@@ -1,13 +1,13 @@
 """Rotations fail no request and strand nobody; a removed machine stays out, whatever it holds."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.pem import certificates as der_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.sim.cluster import DATA_DIR

@@ -2,11 +2,11 @@
 
 import asyncio
 import os
-from dataclasses import replace
 from itertools import combinations
 
 import pytest
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints import txn
 from pyconsul_agent.state import health
 from pyconsul_agent.version import VersionGate

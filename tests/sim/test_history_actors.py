@@ -5,8 +5,8 @@ import json
 from types import SimpleNamespace
 
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.record import fill
 from pyconsul_agent.sim.cluster import HTTP_PORT
-from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.raft import EntryType
 from pyconsul_agent.wire.raft import decode_chunk_info
 from tests.support.acl_cluster import ROOT, rule, simulate

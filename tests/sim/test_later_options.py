@@ -1,12 +1,12 @@
 """Configuration keys of later versions of Consul, on whole agents in virtual time."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.config.options import Limits
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.record import replace
 from pyconsul_agent.wire import dns
 from tests.sim.dns_support import DNS_PORT, ask
 from tests.sim.single import send, with_agents

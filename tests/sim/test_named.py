@@ -24,8 +24,6 @@ DAY_S = 86_400.0
 class FailsOnce(RaftDisk):
     """A medium that drops one write with an error and then says that all is well, as a kernel does after EIO."""
 
-    __slots__ = ()
-
     def touch(self):
         if self.fail_in is not None and self.fail_in <= 0:
             self.fail_in = None

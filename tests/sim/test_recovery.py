@@ -4,11 +4,11 @@ import asyncio
 import copy
 import functools
 import itertools
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.errors import RaftError, StorageError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.sim.world import World

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.raft import AppendEntriesRequest, LogEntry, SnapshotMeta
 from pyconsul_agent.wire.raft import RequestDecoder
 from pyconsul_agent.wire.snapshot import STATE_BYTES_MAX, ArchiveReader
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OldRequestHeader:
+class OldRequestHeader(GoStruct):
     """The header of a 0.5 client of the legacy RPC."""
 
     command: str = wire("Command", "")

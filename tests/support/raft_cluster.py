@@ -2,11 +2,11 @@
 
 import asyncio
 import gc
-from dataclasses import replace
 
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.raft.config import RaftConfig
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.rpc.dial import ServerDialer

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
 
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import Answer, Change, Done, HardState, Outgoing, Ready, Reply, Request
+from pyconsul_agent.record import MutableRecord, fields, replace
 from pyconsul_agent.sim.raft.judge import Judge, Machine, Node
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -36,8 +36,7 @@ from tests.support.script import play
 ROUNDS_MAX = 1000
 
 
-@dataclass(slots=True)
-class Parcel:
+class Parcel(MutableRecord):
     """A message under way. `request` or `answer`; replies carry the asker's sequence."""
 
     source: Node

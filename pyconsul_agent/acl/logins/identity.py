@@ -12,7 +12,7 @@ from pyconsul_agent.acl.logins.selector import Subject, selects
 from pyconsul_agent.acl.templates import TEMPLATES
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.query.bexpr.expression import FilterError, compile_filter
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.acl import (
     ACLBindingRule,
     ACLNodeIdentity,
@@ -36,16 +36,14 @@ def is_name(kind: str, name: str) -> bool:
     return ROLE_NAME.fullmatch(name) is not None if kind == "role" else is_identity_name(name)
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(Record):
     """`fields` is what selectors look at, `variables` what names of bindings may hold."""
 
     fields: Any
     variables: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True)
-class Bound:
+class Bound(Record):
     """What a login is good for."""
 
     services: tuple[ACLServiceIdentity, ...]

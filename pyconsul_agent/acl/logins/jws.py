@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from pyconsul_agent import patterns
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
 
@@ -41,16 +41,14 @@ _CURVES = (ec.SECP224R1, ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 _PEM = patterns.pattern(r"-----BEGIN ([^\n-]*)-----\s*(?:[^\n:]+:[^\n]*\n)*([^-:]*)-----END \1-----")
 
 
-@dataclass(frozen=True, slots=True)
-class Key:
+class Key(Record):
     """A public key; `id` is None for a key of the configuration, which any name in a token means."""
 
     public: PublicKey
     id: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Signed:
+class Signed(Record):
     """A token, taken apart. Nobody has vouched for it yet."""
 
     algorithm: str

@@ -6,12 +6,12 @@ Texts are Consul's.
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
 from pyconsul_agent.acl.logins import jws
 from pyconsul_agent.acl.logins.identity import Identity
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl_logins import KubernetesConfig, KubernetesFields, ServiceAccount
 
 REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"

@@ -12,9 +12,9 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.query.bexpr.expression import Filter, FilterError, compile_filter, parse_filter
 from pyconsul_agent.query.bexpr.grammar import Both, Expression, Match, Not
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.acl_logins import JWTFields
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 
 _OPPOSITES = {"Not Equal": "Equal", "Not In": "In", "Not Matches": "Matches"}
 _CAPITAL_OR_SYNTAX = patterns.pattern(
@@ -23,13 +23,11 @@ _CAPITAL_OR_SYNTAX = patterns.pattern(
 """In a regular expression: escapes, classes, names of groups and flags; else, as group 1, a letter that is meant."""
 
 
-@struct
-class _Text:
+class _Text(GoStruct):
     text: str = wire("text", default="")
 
 
-@dataclass(frozen=True, slots=True)
-class Subject:
+class Subject(Record):
     """Who a selector is asked about."""
 
     fields: Any

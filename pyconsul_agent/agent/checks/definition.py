@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.checks import CheckType, type_of
 from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
 from urllib.parse import urlsplit
 
 from pyconsul_agent.agent.checks.runners import Probe, Result, host_and_port
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ExposePath
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, LOOPBACK

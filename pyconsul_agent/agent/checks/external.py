@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence, Set
-from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.agent.checks.external_check import SharedCheck, check_of, has_result, is_node_check
@@ -22,7 +21,8 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.structs.base import duration, record, seconds
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 from pyconsul_agent.structs.later_fields import unavailable
@@ -63,8 +63,7 @@ Key = tuple[str, str]
 """Node and check ID."""
 
 
-@record
-class ExternalSettings:
+class ExternalSettings(Record):
     """The agent's options for external checks."""
 
     datacenter: str

@@ -13,13 +13,13 @@ import asyncio
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 
 from pyconsul_agent.agent.checks.status import PASSING, WARNING
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.timeouts import sleep, timeout_at
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck

@@ -27,7 +27,8 @@ from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.structs.base import record, seconds
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType, kinds_of
 from pyconsul_agent.structs.health import HealthCheck
 
@@ -38,8 +39,7 @@ FIRST_RUN = 0.5
 ALIAS_REFRESH_S = 60.0
 
 
-@record
-class Result:
+class Result(Record):
     """`at_once` results show past any threshold."""
 
     status: str
@@ -59,8 +59,7 @@ class DockerClient(Protocol):
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe: ...
 
 
-@record
-class Tools:
+class Tools(Record):
     """What checks need of the world."""
 
     clock: Clock

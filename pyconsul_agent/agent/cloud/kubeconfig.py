@@ -11,7 +11,6 @@ import posixpath
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import field
 from itertools import islice
 from typing import Any
 
@@ -21,7 +20,7 @@ from pyconsul_agent.env.pem import authorities, pair, plain_text
 from pyconsul_agent.env.tls import Material, TLSSettings, bounded_reader, usable
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.wire.redaction import redacted
 
 ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
@@ -42,8 +41,7 @@ Entry = dict[str, Any]
 """A context's cluster and user in one, with a kubeconfig's keys."""
 
 
-@dataclass(frozen=True, slots=True)
-class Access:
+class Access(Record):
     """`authorization` is the header's value, or empty."""
 
     server: str

@@ -14,7 +14,8 @@ from typing import Any, Literal
 
 from pyconsul_agent import patterns
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.structs.base import Duration, record
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import STATUSES, CheckType, Expectation
 from pyconsul_agent.structs.service_rules import meta_problem
@@ -40,8 +41,7 @@ EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 COMMA = patterns.pattern(r"(?<!\\),")
 
 
-@record
-class Port:
+class Port(Record):
     """One port of a container, and where it is reached. `address` is empty for the node's own."""
 
     inside: int
@@ -50,8 +50,7 @@ class Port:
     outside: int
 
 
-@record
-class Described:
+class Described(Record):
     """A service with its checks. `ignored` are labels about checks that have no effect."""
 
     service: NodeService

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 HOLD_S = 4.0
 HANDOVER_S = 12.0
 """A former leader answers as one until its next look."""
 
 
-@record
-class Kind:
+class Kind(Record):
     """`hold_s`: how long it must last to count, since a healthy cluster has it for moments.
 
     `public`: what other agents are told instead of a summary that names services, checks or nodes outside the pool.

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 
 from pyconsul_agent.agent.findings.kinds import KINDS, OTHER
 from pyconsul_agent.agent.findings.rules import Fault, faults_of_peers, own_faults
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, Finding
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import Observations, Report, ReportedFault
-from pyconsul_agent.wire.go.gotypes import format_time
+from pyconsul_agent.wire.go.gotime import format_time
 
 TEXT_MAX = 400
 """Characters of a text: some come from peers."""

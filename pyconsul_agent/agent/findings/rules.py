@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from pyconsul_agent.structs.base import GoTime, record
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import ACLS_OFF, OWN_NODE, Observations, Peer
-from pyconsul_agent.wire.go.gotypes import format_time
+from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED
 
 MIB = 1 << 20
@@ -27,8 +28,7 @@ ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by 
 TLS_ERRORS = ("x509: ", "tls: ")
 
 
-@record
-class Fault:
+class Fault(Record):
     """`subject` tells several of one kind and node apart; `age_s` is how long another agent has known it."""
 
     kind: str

@@ -23,7 +23,7 @@ from pyconsul_agent.env.timeouts import timeout_at
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.redaction import redacted_url
 
 REDIRECTS_MAX = 10
@@ -34,8 +34,7 @@ NO_END = "context deadline exceeded (Client.Timeout exceeded while reading body)
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-@record
-class Answer:
+class Answer(Record):
     """`problem` is why the body ended early, if it did."""
 
     status: int

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from urllib.parse import urlsplit
 
 from pyconsul_agent import patterns
 from pyconsul_agent.agent.outgoing.url import URL
-from pyconsul_agent.structs.base import struct
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.base import GoStruct
 
 WITH_BODY = {"POST", "PUT", "PATCH"}
 _NAME = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -20,8 +20,7 @@ class BadRequest(ValueError):
     """It would say something else than was meant; the text is the reason."""
 
 
-@struct
-class Request:
+class Request(GoStruct):
     """What to ask."""
 
     url: str

@@ -6,7 +6,7 @@ from base64 import b64encode
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 PORTS = {"http": 80, "https": 443}
 _CONTROL = patterns.pattern(r"[\x00-\x1f\x7f]")
@@ -18,8 +18,7 @@ class BadURL(ValueError):
     """It cannot be asked; the text is the reason."""
 
 
-@record
-class URL:
+class URL(Record):
     """Where to ask for what."""
 
     text: str

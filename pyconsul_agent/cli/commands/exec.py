@@ -22,7 +22,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.event import filters_of
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 EVENT = "_rexec"
@@ -58,8 +58,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return _Job(context, api, config).run(json.dumps(spec).encode())
 
 
-@dataclass(frozen=True, slots=True)
-class _News:
+class _News(Record):
     """What a node wrote: kind is ack, heart, out, exit; or stop, failed."""
 
     kind: str

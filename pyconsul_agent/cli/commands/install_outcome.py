@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, PREFIX
 from pyconsul_agent.cli.commands.troubleshoot import ALIVE, ANSWER_S, Outcome, dial_member, examine, tell
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.flags import Value
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import NAME, clients
 from pyconsul_agent.config.options import Options, Ports
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24
@@ -30,7 +32,8 @@ def _clients(context: Context, options: Options, token_file: str) -> Iterator[AP
         host = options.resolved.http[0]
         address = host if host.startswith("unix:") else endpoint(LOOPBACK.get(host, host), options.ports.http)
         environ = {"CONSUL_HTTP_ADDR": address}
-    own = replace(context, environ=environ, values={"data-dir": options.data_dir, "token": "", "token-file": ""})
+    values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
+    own = dataclasses.replace(context, environ=environ, values=values)
     return (replace(api, timeout_s=ANSWER_S) for api in clients(own, [], token_file))
 
 

@@ -15,7 +15,7 @@ from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.wire.go.gotypes import from_base64
 
 STDIN_BYTES_MAX = 512 * 1024 * 1024
@@ -202,8 +202,7 @@ EXPORTED = {"key", "flags", "session", "lockindex", "createindex", "modifyindex"
 """What an entry may have beside its value, in lower case."""
 
 
-@struct
-class Entry:
+class Entry(GoStruct):
     """One key of an export. `/v1/kv/?recurse` says more of it, and by other letter case."""
 
     key: str = wire("key", default="")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields, is_dataclass
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
@@ -12,6 +11,7 @@ from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.wire.go.gotypes import parse_int, quote
 
@@ -96,7 +96,7 @@ def _given(value: Any) -> Body:
 
 
 def _body(value: Any) -> Any:
-    if is_dataclass(value):
+    if is_record(value):
         value = _given(value)
     if isinstance(value, tuple):
         return [_body(item) for item in value]

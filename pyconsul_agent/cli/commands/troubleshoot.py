@@ -10,7 +10,6 @@ import json
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import field, replace
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
@@ -18,7 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
 from pyconsul_agent.hostport import split
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import OURS
@@ -43,8 +42,7 @@ ACL_ADVICE = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Seen:
+class Seen(Record):
     """What the agent answered, and what became of dialling the members that it was told to join."""
 
     name: str
@@ -251,8 +249,7 @@ def dns_fault(seen: Seen) -> str:
 # --- judging and telling ------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
+class Outcome(Record):
     """`seen` is None if the agent told nothing. `faults` are the command's own, and count as critical."""
 
     seen: Seen | None

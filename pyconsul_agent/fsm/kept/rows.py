@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.state.store import OpaqueRecord, Tables, Txn
 from pyconsul_agent.state.table import join
 from pyconsul_agent.wire.msgpack import pack, unpack
@@ -16,8 +16,7 @@ def opaque_key(kind: int, *parts: bytes) -> bytes:
     return join(b"", b"%d" % kind, *parts)
 
 
-@dataclass(frozen=True, slots=True)
-class MessageTable:
+class MessageTable(Record):
     """One of Consul's tables."""
 
     kind: int

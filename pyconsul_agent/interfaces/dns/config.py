@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
 from ipaddress import IPv4Network, IPv6Network
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.version import REFERENCE, Presented
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DNSConfig:
+class DNSConfig(Record, kw_only=True):
     """Times are seconds. Domains are lower case with a final dot; `alt_domain` may be empty."""
 
     node_name: str = ""

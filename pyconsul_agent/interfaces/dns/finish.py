@@ -34,17 +34,18 @@ COPIED = RD | CD
 _WITHOUT_SCOPE = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
 
 
-class Outcome(Built):
+class Outcome:
     """The sections and the rcode of a reply, and whether the client's subnet mattered to it.
 
     `is_fixed` says that this catalog and configuration lead to this reply whenever it is asked for, but for the time in
     an SOA; `made_of` has the instances when only their order is drawn each time.
     """
 
-    __slots__ = ("authority", "is_fixed", "made_of", "rcode", "uses_subnet")
+    __slots__ = ("additional", "answers", "authority", "is_fixed", "made_of", "rcode", "uses_subnet")
 
     def __init__(self, rcode: int = NOERROR, built: Built | None = None) -> None:
-        super().__init__(built.answers if built else [], built.additional if built else [])
+        self.answers = built.answers if built else []
+        self.additional = built.additional if built else []
         self.rcode = rcode
         self.authority: list[Record] = []
         self.uses_subnet = False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.agent.cache import HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE, Cache, Kind
@@ -20,7 +19,8 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, order
 from pyconsul_agent.interfaces.dns.resolve import Asked, Built
-from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, fill, seconds
+from pyconsul_agent.record import fill, replace
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.methods import (

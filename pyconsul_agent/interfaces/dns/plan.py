@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from dataclasses import replace
 
 from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.resolve import packed_address
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record as BaseRecord
+from pyconsul_agent.record import replace
 from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A, Record
 
 KINDS = frozenset({"service", "connect", "ingress", "node", "query", "addr"})
@@ -23,65 +23,55 @@ LOCAL, NEAREST, TAGGED = PLACES = ("local", "nearest", "tagged")
 _LABEL = patterns.pattern(r"(?:\\.|[^\\.])+")
 
 
-@record
-class Refuse:
+class Refuse(BaseRecord):
     """Outside of every zone and no recursor to ask."""
 
 
-@record
-class Recurse:
+class Recurse(BaseRecord):
     """Pass through to the recursors."""
 
 
-@record
-class Reverse:
+class Reverse(BaseRecord):
     """An address, by a name below `arpa.`; `address` is None when the name spells none."""
 
     address: str | None
 
 
-@record
-class Apex:
+class Apex(BaseRecord):
     """SOA or NS of the zone."""
 
     type: int
 
 
-@record
-class Unsupported:
+class Unsupported(BaseRecord):
     """Zone transfer."""
 
 
-@record
-class Absent:
+class Absent(BaseRecord):
     """No name of ours."""
 
 
-@record
-class Branch:
+class Branch(BaseRecord):
     """A name without records that has names below it (RFC 8020), if `datacenter` exists."""
 
     datacenter: str
 
 
-@record
-class Literal:
+class Literal(BaseRecord):
     """An address that is spelled in the name; empty `records` answer with nothing at all."""
 
     records: tuple[Record, ...]
     additional: tuple[Record, ...] = ()
 
 
-@record
-class NodeLookup:
+class NodeLookup(BaseRecord):
     """A node, in `datacenter`."""
 
     node: str
     datacenter: str
 
 
-@record
-class ServiceLookup:
+class ServiceLookup(BaseRecord):
     """Instances of a service, with `tag` unless it is empty."""
 
     service: str
@@ -100,16 +90,14 @@ class ServiceLookup:
         return () if not self.tag else tuple(_labels(self.tag)) if self.place == TAGGED else (self.tag,)
 
 
-@record
-class VirtualLookup:
+class VirtualLookup(BaseRecord):
     """The virtual IP of a service in the mesh."""
 
     service: str
     datacenter: str
 
 
-@record
-class QueryLookup:
+class QueryLookup(BaseRecord):
     """A prepared query, by name or id."""
 
     query: str

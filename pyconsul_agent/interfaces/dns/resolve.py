@@ -9,13 +9,12 @@ import functools
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from struct import Struct
 
 from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.query.addresses import ANY_FAMILY, host_address, service_endpoint
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
@@ -128,8 +127,7 @@ def fqdn(host: str) -> str:
 # --- nodes ----------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Built:
+class Built(MutableRecord):
     """Records of an answer."""
 
     answers: list[Record]
@@ -244,8 +242,7 @@ def _aggregate(checks: Sequence[HealthCheck]) -> str:
     return worst
 
 
-@dataclass(slots=True)
-class Asked:
+class Asked(MutableRecord):
     """What every instance's records depend on. `name` is the question's, with its letter case."""
 
     name: str
@@ -258,8 +255,7 @@ class Asked:
     """The order of the nodes matters, so each has an SRV priority of its own."""
 
 
-@dataclass(slots=True)
-class _Place:
+class _Place(MutableRecord):
     """Where an instance is: octets of an address with the name for it in SRV answers, or a host name.
 
     The name is empty for a host that DNS cannot name. compat: in Consul that silences its whole service.

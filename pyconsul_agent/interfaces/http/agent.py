@@ -15,7 +15,7 @@ from pyconsul_agent.interfaces.http.handlers import Handlers
 from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, VERSION
 from pyconsul_agent.wire.cloud_join import NOT_FOR_JOIN, is_cloud
@@ -32,8 +32,7 @@ class OpenMonitor(Protocol):
     def __call__(self, level: str, *, json_lines: bool) -> AsyncIterator[bytes]: ...
 
 
-@record
-class AgentActions:
+class AgentActions(Record):
     """What the agent can be asked to do."""
 
     leave: Callable[[], Awaitable[None]]
@@ -43,8 +42,7 @@ class AgentActions:
     host: Callable[[], Mapping[str, Any]] = dict
 
 
-@record
-class Identity:
+class Identity(Record):
     """Who this agent is."""
 
     node_name: str

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.member import OURS, Member, release_of
@@ -19,8 +19,7 @@ NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE = "_service_maintenance:"
 
 
-@struct
-class AgentMember:
+class AgentMember(GoStruct):
     """A member as `/v1/agent/members` lists it, and as filters see it."""
 
     name: str = wire("Name", default="")

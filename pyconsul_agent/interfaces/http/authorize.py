@@ -12,7 +12,7 @@ from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.intention import Intention, enforced
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
 from pyconsul_agent.structs.methods import INTENTION_MATCH
@@ -22,8 +22,7 @@ from pyconsul_agent.wire.spiffe import parse_identity
 MATCHES = Kind("intention-match", INTENTION_MATCH)
 
 
-@struct
-class ConnectAuthorizeRequest:
+class ConnectAuthorizeRequest(GoStruct):
     """Consul's struct of this name. The serial number is unused there too."""
 
     target: str = wire("Target", default="")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, TypeVar
 
@@ -28,6 +27,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.reads import read, read_cached, translated
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.health import HealthCheck

@@ -13,7 +13,7 @@ from pyconsul_agent.structs.history import UNKNOWN, Change, RollbackReply
 from pyconsul_agent.version import Presented
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gotypes import format_time
+from pyconsul_agent.wire.go.gotime import format_time
 
 
 class Style(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import replace
 from http import HTTPStatus
 from itertools import chain, islice
 from typing import Any
@@ -19,6 +18,7 @@ from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.pipeline import status_of
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, duration
 from pyconsul_agent.structs.history import (
     KINDS,
@@ -34,7 +34,8 @@ from pyconsul_agent.structs.methods import HISTORY_CHANGES, HISTORY_FORGET, HIST
 from pyconsul_agent.structs.slices import LARGE, SLICE, batches, rows_in
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gotypes import parse_time, parse_uint, quote
+from pyconsul_agent.wire.go.gotime import parse_time
+from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 
 EVENT_STREAM = "text/event-stream"
 HEARTBEAT = duration(15.0)

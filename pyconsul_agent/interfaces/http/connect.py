@@ -5,14 +5,13 @@ Servers answer that Connect is disabled unless it is enabled there.
 
 from __future__ import annotations
 
-from dataclasses import fields as fields_of
-from dataclasses import replace
-
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import ReadFields, datacenter_read, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import fields as fields_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryChainRequest
 from pyconsul_agent.structs.federation import FederationStateQuery
 from pyconsul_agent.structs.methods import (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE, VALID
@@ -21,6 +20,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CARequest, IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.methods import CONNECT_CA_CONFIGURATION_GET, CONNECT_CA_CONFIGURATION_SET, CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest

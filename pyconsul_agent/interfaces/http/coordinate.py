@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
@@ -11,6 +9,7 @@ from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read, met
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.methods import (
     COORDINATE_LIST_DATACENTERS,

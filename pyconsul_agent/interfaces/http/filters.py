@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 from typing import TypeVar
 
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 

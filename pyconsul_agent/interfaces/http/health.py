@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.agent import cache
@@ -17,6 +16,7 @@ from pyconsul_agent.interfaces.http.params import asks_peer, meta_headers, node_
 from pyconsul_agent.interfaces.http.reads import read, translated
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.methods import (

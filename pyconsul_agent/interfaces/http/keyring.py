@@ -11,7 +11,7 @@ from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.methods import INTERNAL_KEYRING_OPERATION
 from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringRequest
@@ -21,8 +21,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 RELAY_FACTOR_MAX = 5
 
 
-@struct
-class _Body:
+class _Body(GoStruct):
     """What changes send."""
 
     key: str = wire("Key", default="")

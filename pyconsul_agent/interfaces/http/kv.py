@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from urllib.parse import unquote_to_bytes
 
 from pyconsul_agent.agent.delegate import Caller
@@ -21,6 +20,7 @@ from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.interfaces.http.session import UUID
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.key_pages import PAGE_MAX, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET, KVS_LIST, KVS_LIST_KEYS

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parsed
 from pyconsul_agent.interfaces.http.params import (
@@ -16,6 +14,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import (
     OPERATOR_AUTOPILOT_GET_CONFIGURATION,

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import field
 from typing import TypedDict
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.interfaces.http.server.head import milliseconds
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, secret_of
-from pyconsul_agent.structs.base import Duration, record
+from pyconsul_agent.record import Record, field
+from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.later_fields import IGNORED, THRESHOLDS, unavailable
 from pyconsul_agent.structs.requests import (
@@ -49,8 +49,7 @@ class ReadFields(WriteFields):
     filter: str
 
 
-@record
-class Defaults:
+class Defaults(Record):
     """What this agent fills in where a request leaves it out."""
 
     datacenter: str

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import replace
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.errors import UnknownQuery
@@ -20,6 +19,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.reads import ReplyT, RequestT, read, read_cached, translated
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.methods import (
     PREPARED_QUERY_APPLY,
     PREPARED_QUERY_EXPLAIN,

@@ -5,7 +5,6 @@ Their options are read, and their wait is limited, by `params.read_fields`; `par
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TypeVar
 
 from pyconsul_agent.agent import cache
@@ -15,6 +14,7 @@ from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError
 from pyconsul_agent.interfaces.http.server.pipeline import status_of
 from pyconsul_agent.query.addresses import with_wan_addresses
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions

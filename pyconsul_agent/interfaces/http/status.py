@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE
@@ -12,6 +11,7 @@ from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.diagnosis import Diagnosis, Finding
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS
 from pyconsul_agent.version import VERSION

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -23,7 +22,8 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.server.later_errors import reworded
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
-from pyconsul_agent.structs.base import changed, struct, wire
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import TXN_APPLY, TXN_READ
@@ -45,8 +45,7 @@ UNREAD = ("Must provide key", "Permission denied")
 BODY_SETTING = "txn_max_req_len"
 
 
-@struct
-class KVBody:
+class KVBody(GoStruct):
     """A key-value operation as it is sent."""
 
     verb: str = wire("Verb", default="")
@@ -58,8 +57,7 @@ class KVBody:
     namespace: str = wire("Namespace", default="")
 
 
-@struct
-class OpBody:
+class OpBody(GoStruct):
     """One element of the list; the first of KV, Node, Service, Check counts."""
 
     kv: KVBody | None = wire("KV", default=None)
@@ -192,5 +190,8 @@ def _one(body: OpBody, datacenter: str) -> TxnOp:
 def _result(later: bool, result: TxnResult) -> TxnResult:
     """The result as it is shown."""
     if result.kv is not None and result.kv.value == b"":
-        return TxnResult(kv=changed(result.kv, value=None))
-    return changed(result, service=later_service(result.service)) if later and result.service is not None else result
+        return TxnResult(kv=replace(result.kv, value=None))
+    if not later or result.service is None:
+        return result
+    shown: Any = later_service(result.service)  # JSON that is ready, in the place of the struct
+    return replace(result, service=shown)

@@ -21,7 +21,7 @@ from wsgiref.handlers import format_date_time
 from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.http.server.compression import accepts_gzip
 from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,8 +37,7 @@ FOR_EVER = "public, max-age=31536000, immutable"
 _PLACE = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
 
 
-@record
-class File:
+class File(Record):
     """A built-in file, and what its address ends with."""
 
     body: bytes

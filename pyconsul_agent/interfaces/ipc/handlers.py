@@ -12,7 +12,7 @@ from pyconsul_agent.acl.access import VALID, Access, needs
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import RPCError, UnknownMember
 from pyconsul_agent.interfaces.ipc.gate import Peer
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import INTERNAL_KEYRING_OPERATION
 from pyconsul_agent.structs.operator import KeyringResponse
@@ -58,8 +58,7 @@ class OpenMonitor(Protocol):
     def __call__(self, level: str, wake: Callable[[], None]) -> LogMonitor: ...
 
 
-@record
-class IPCActions:
+class IPCActions(Record):
     """What the agent can be asked to do. `reload` only starts it."""
 
     leave: Callable[[], Awaitable[None]]
@@ -69,16 +68,14 @@ class IPCActions:
     unmonitor: Callable[[Any], None]
 
 
-@record
-class Answer:
+class Answer(Record):
     """An error text, empty for success, and a body for the commands that have one."""
 
     body: object | None = None
     error: str = ""
 
 
-@record
-class Command:
+class Command(Record):
     """`form` is the request's body; `empty` the body that goes with an error."""
 
     run: Callable[[Any, Peer], Awaitable[Answer]]

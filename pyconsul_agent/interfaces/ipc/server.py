@@ -30,7 +30,7 @@ from pyconsul_agent.interfaces.ipc.handlers import (
     IPCActions,
     LogMonitor,
 )
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.wire.ipc import (
     VERSION,
     Handshake,
@@ -167,8 +167,7 @@ async def _close(writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
 
-@dataclass(slots=True)
-class Shared:
+class Shared(MutableRecord):
     """What all connections have in common; `monitors` counts their streams."""
 
     handlers: Handlers
@@ -178,8 +177,7 @@ class Shared:
     monitors: int = 0
 
 
-@dataclass(slots=True)
-class _Stream:
+class _Stream(MutableRecord):
     """A monitor that runs."""
 
     seq: int

@@ -10,11 +10,11 @@ from __future__ import annotations
 import types
 import typing
 from collections.abc import Mapping
-from dataclasses import fields, is_dataclass
 from functools import cache
 from typing import Any, Literal
 
-from pyconsul_agent.structs.base import Duration, GoTime, record
+from pyconsul_agent.record import Record, fields, is_record
+from pyconsul_agent.structs.base import Duration, GoTime
 
 Kind = Literal["text", "integer", "boolean", "list", "map", "struct"]
 
@@ -33,8 +33,7 @@ HIDDEN: Mapping[str, frozenset[str]] = {
 }
 
 
-@record
-class Field:
+class Field(Record):
     """One step of a selector. `attribute` is where a struct keeps it; `inner` are the fields below.
 
     Below a map there is one field for any key, named "". Fields below a list are those of its items.
@@ -80,7 +79,7 @@ def _field(hint: Any) -> Field | None:
     if origin is Mapping:
         inner = _field(hint.__args__[1])
         return Field("map", EMPTY | CONTAIN, "text", {} if inner is None else {"": inner})
-    if is_dataclass(hint) and hint is not GoTime:
+    if is_record(hint) and hint is not GoTime:
         return Field("struct", frozenset(), None, fields_of(typing.cast(type, hint)))
     return None
 

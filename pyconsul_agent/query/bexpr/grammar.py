@@ -38,14 +38,13 @@ from pyconsul_agent.query.bexpr.peg import (
     text_of,
 )
 from pyconsul_agent.query.bexpr.unquote import unquote
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 DEPTH_MAX = 80
 """Each `not` is a level, each pair of parentheses two."""
 
 
-@record
-class Match:
+class Match(Record):
     """One comparison. `operator` is the name that errors show; `value` is None for those without one."""
 
     selector: tuple[str, ...]
@@ -53,22 +52,19 @@ class Match:
     value: str | None
 
 
-@record
-class Not:
+class Not(Record):
     """True when `part` is not."""
 
     part: Expression
 
 
-@record
-class Both:
+class Both(Record):
     """True when all parts are."""
 
     parts: tuple[Expression, ...]
 
 
-@record
-class Either:
+class Either(Record):
     """True when one part is."""
 
     parts: tuple[Expression, ...]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Collection
-from dataclasses import replace
 from typing import TypeVar
 
 from pyconsul_agent.env import issuing
@@ -14,6 +13,7 @@ from pyconsul_agent.env.failures import tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, UnknownMethod
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantReply, GrantRequest, Greeting
 from pyconsul_agent.structs.methods import Empty, Method

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Blocking, Clock, Files
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import ConfigError, reason_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.structs.enrollment import SERVER, Grant, Identity, Trust
 from pyconsul_agent.wire.go import gojson

@@ -6,12 +6,12 @@ The cluster's own secrets are not in it, so two clusters that are founded with o
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.structs.base import struct, wire
+from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Authority, StoredJoinToken, Trust
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of, parse_join_token
@@ -19,8 +19,7 @@ from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToke
 FILE_BYTES_MAX = 16 * 1024
 
 
-@struct
-class Prepared:
+class Prepared(GoStruct):
     """The file as JSON. It founds a cluster until `ends`, when its tokens expire."""
 
     datacenter: str = wire("Datacenter", default="")

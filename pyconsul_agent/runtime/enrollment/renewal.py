@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.backoff import backoff_s
@@ -14,6 +13,7 @@ from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, reason_of
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.grants import proof_of

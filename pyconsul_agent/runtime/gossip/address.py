@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 PORT_MAX = 65535
 
 
-@record
-class JoinTarget:
+class JoinTarget(Record):
     """One entry of a join: node name or "", host name or IP, port."""
 
     name: str

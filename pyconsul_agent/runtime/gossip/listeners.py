@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import UserEvent
 
 NEW_LEADER = "consul:new-leader"
@@ -13,8 +13,7 @@ USER_EVENT_PREFIX = "consul:event:"
 """What users fire carries this prefix on the wire."""
 
 
-@record
-class Listeners:
+class Listeners(Record):
     """The agent above a node: told of user events, and of servers that (re)appeared."""
 
     user_event: Callable[[UserEvent], None]

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
 from typing import Any
 
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.runtime.gossip.keyring_file import KeyringFile
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
 from pyconsul_agent.runtime.gossip.search import SearchOptions, ServerSearch
@@ -22,8 +21,7 @@ from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.net_meters import GossipMeter
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberConfig:
+class MemberConfig(Record, kw_only=True):
     """The options of every agent's cluster side. Addresses are IPs, durations seconds."""
 
     node_name: str

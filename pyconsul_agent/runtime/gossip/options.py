@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import field
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.serf.admission import Veto
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.swim.config import LAN, SwimConfig
@@ -13,8 +12,7 @@ from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Address
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GossipOptions:
+class GossipOptions(Record, kw_only=True):
     """One pool. `advertise` None: the bound address. `bind_port` 0: any free one (tests)."""
 
     name: str

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.env.base import Env, Listener
@@ -17,6 +16,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.address import JoinTarget, errors_text, parse_join_address
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.driver import GossipDriver

@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import pairwise
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Report, ReportedFault
 from pyconsul_agent.wire import msgpack
@@ -33,8 +32,7 @@ QUESTIONS_KEPT = 24
 """Of so many questions to each member it is remembered whether they were answered."""
 
 
-@record
-class Heard:
+class Heard(Record):
     """An answer, and by how much its sender's clock was ahead of this one."""
 
     report: Report

@@ -19,7 +19,7 @@ from pyconsul_agent.errors import DecodeError, NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.search import Search
-from pyconsul_agent.structs.base import struct
+from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.member import MemberEvent
 from pyconsul_agent.wire import known_servers, local_question
 from pyconsul_agent.wire.known_servers import KnownServer, Memory
@@ -33,8 +33,7 @@ CONTACTS_MAX = 64
 ANSWERS_PER_S_MAX = 50
 
 
-@struct
-class SearchOptions:
+class SearchOptions(GoStruct):
     """`address` is where others find this agent's gossip, `joins` is whom its configuration names."""
 
     own_id: str

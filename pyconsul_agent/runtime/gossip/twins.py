@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import Record
 from pyconsul_agent.serf.table import tags_of
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.wire.gossip import Address, NodeState, PushNodeState, address_text
 
 CONFIRMATIONS = 5
@@ -21,8 +21,7 @@ CONFIRMATIONS = 5
 INTERVAL_S = 1.0
 
 
-@record
-class Twin:
+class Twin(Record):
     """Another member with our node ID."""
 
     name: str

@@ -15,7 +15,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.raft.types import Answer
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 
 SLICE_S = 0.005
@@ -56,8 +56,7 @@ def index_of(outcome: Outcome) -> int:
     return answer.index
 
 
-@dataclass(slots=True)
-class _Batch:
+class _Batch(MutableRecord):
     committed: tuple[LogEntry, ...]
     answers: tuple[Answer, ...]
 

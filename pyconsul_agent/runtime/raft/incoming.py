@@ -15,7 +15,7 @@ from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
 from pyconsul_agent.raft.types import Reply
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.runtime.raft.peers import LOST, READ_BYTES, Peers, close_writer, describe, read_some
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
 from pyconsul_agent.structs.raft import (
@@ -42,8 +42,7 @@ Submit = Callable[[RaftRequest, SnapshotSink | None], "asyncio.Future[Reply]"]
 """Hands a request to the core; the future ends with its Reply. The sink belongs to the core's driver from then on."""
 
 
-@dataclass(slots=True)
-class _Peer:
+class _Peer(MutableRecord):
     """Who the other end is, once its first request told."""
 
     text: str

@@ -15,18 +15,16 @@ from __future__ import annotations
 import os
 import struct
 import zlib
-from dataclasses import replace
 
 from pyconsul_agent.env.durable import fsync
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record, replace
 
 _LAYOUT = struct.Struct(">QQQI")
 _CRC = struct.Struct(">I")
 SIZE = _LAYOUT.size + _CRC.size
 
 
-@record
-class Reached:
+class Reached(Record):
     """The highest that were durable."""
 
     index: int = 0

@@ -14,7 +14,6 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import field, replace
 from typing import Protocol
 
 from pyconsul_agent.backoff import backoff_s
@@ -23,7 +22,7 @@ from pyconsul_agent.env.tasks import TaskOwner, together
 from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout, StorageError
 from pyconsul_agent.raft.types import Request
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSource
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import (
@@ -81,8 +80,7 @@ class PeerEvents(Protocol):
     def refused(self, server_id: str) -> None: ...
 
 
-@dataclass(slots=True)
-class _Item:
+class _Item(MutableRecord):
     request: Request
     repeated: bool = False
     sent_at: float = 0.0
@@ -319,8 +317,7 @@ class Peers:
             await close_writer(writer)
 
 
-@dataclass(eq=False, slots=True)
-class Lane:
+class Lane(MutableRecord, eq=False):
     """One ordered stream of requests to a peer, over one connection after another."""
 
     peers: Peers

@@ -12,13 +12,13 @@ It is also marked as recovered, so that its server leads only with the vote of e
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.env.base import Files, Worker
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, RaftError, StorageError
 from pyconsul_agent.raft.types import InitialState
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import StateMachine
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import Configuration, EntryType, Server, SnapshotMeta, Suffrage

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock, Worker
@@ -16,16 +15,16 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import LeadershipLost, RaftError, StorageError
 from pyconsul_agent.raft.core import Raft
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
-from pyconsul_agent.structs.base import struct
+from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 
-@struct
-class SnapshotPolicy:
+class SnapshotPolicy(GoStruct):
     """When snapshots are taken by themselves: looked at every interval..2*interval, if so many entries came."""
 
     interval_s: float = 30.0

@@ -18,8 +18,8 @@ from pyconsul_agent.env.tls import RPC_PROTOCOLS, AgentTLS
 from pyconsul_agent.env.tls_names import alternative_names, covers
 from pyconsul_agent.env.tls_stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, NotTLS, secure
 from pyconsul_agent.errors import ConnectionLost
+from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
-from pyconsul_agent.structs.base import record
 from pyconsul_agent.telemetry.sparing import SparingLog
 from pyconsul_agent.wire.netrpc import FirstByte
 from pyconsul_agent.wire.spiffe import is_of_connect
@@ -41,8 +41,7 @@ class PortProtocol(StreamProtocol):
             self.on_lost()
 
 
-@record
-class Accepted:
+class Accepted(Record):
     """What is spoken on a connection from now on. `anonymous`: by somebody who need not have a certificate."""
 
     protocol: int

@@ -10,7 +10,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shares import Shares
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader
 
@@ -24,8 +24,7 @@ class RPCService(Protocol):
         """The encoded reply. Raises RPCError or RaftError, whose text is the answer."""
 
 
-@record
-class RPCLimits:
+class RPCLimits(Record):
     """Bounds of the port. Seconds and bytes."""
 
     handshake_timeout_s: float = 5.0

@@ -11,7 +11,6 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -19,6 +18,7 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.pacing import WakeQueue
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import WAIT_DEFAULT, QueryOptions

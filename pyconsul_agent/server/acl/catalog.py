@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.envoy_json import require_mesh_write
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.merged_config import merged
 from pyconsul_agent.state.store import ServiceRow, Store, check_key, service_key
 from pyconsul_agent.state.table import fold

@@ -7,7 +7,6 @@ looked up then: one that declares nothing cannot be offered.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import fields, replace
 from typing import Any
 
 from pyconsul_agent.acl.access import Access, Filter, enforce
@@ -18,10 +17,10 @@ from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
+from pyconsul_agent.record import fields, fill, replace
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.seams import Endpoint, Run
 from pyconsul_agent.state.rights import RightsBasis, no_basis
-from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
 

@@ -7,10 +7,10 @@ from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
+from pyconsul_agent.record import Record
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.seams import AdmitLarge, Endpoint, Guarding, unguarded
 from pyconsul_agent.state.rights import RightsBasis, no_basis
-from pyconsul_agent.structs.base import record
 
 
 class Family(Protocol):
@@ -37,8 +37,7 @@ async def everybody(what: str, access: Access, secret: str) -> None:
 Duty = tuple[str, Callable[[], Coroutine[Any, Any, None]]]
 
 
-@record
-class AccessControl:
+class AccessControl(Record):
     """As the parts of a server want it. The defaults are those of a server whose ACLs are off."""
 
     tokens: TokenResolver = Unrestricted()

@@ -13,11 +13,11 @@ from typing import Any, Generic, TypeVar, cast
 from pyconsul_agent.acl import visible
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.rules import READ
+from pyconsul_agent.record import fill
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.store import ServiceRow, Store, Tables
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.base import fill
 from pyconsul_agent.structs.catalog import GatewayService
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.federation import FederationState

@@ -6,7 +6,6 @@ Texts are PEM, times are whole seconds since 1970, bad input raises ValueError.
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from datetime import datetime
 
 from cryptography import x509
@@ -18,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from pyconsul_agent.env import issuing
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.connect_ca import CARoot, IssuedCert
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, SERVER, Identity

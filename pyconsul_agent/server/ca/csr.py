@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.certificates import HOST
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.server.ca.certificates import refuse_weak
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.spiffe import Identity, parse_requested
@@ -17,8 +17,7 @@ from pyconsul_agent.wire.spiffe import Identity, parse_requested
 CSR_BYTES_MAX = 64 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class SigningRequest:
+class SigningRequest(Record):
     """All that is taken from a CSR: its subject and other extensions never reach a certificate."""
 
     identity: Identity

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import field
 from typing import Protocol
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.server.ca.csr import SigningRequest
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.structs.connect_ca import CARoot
@@ -14,8 +13,7 @@ from pyconsul_agent.structs.connect_ca import CARoot
 SignCSR = Callable[[str], Awaitable[str]]
 
 
-@dataclass(frozen=True, slots=True)
-class KeyPair:
+class KeyPair(Record):
     """The certificate of a CA. The key is empty unless the replicated state is to hold it."""
 
     certificate: str

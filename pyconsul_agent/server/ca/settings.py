@@ -5,15 +5,15 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.pem import read_pem
 from pyconsul_agent.env.tls import bounded_reader
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.ca.vault_login import auth_method, check_files
-from pyconsul_agent.structs.base import Duration, duration, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, duration, wire
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.unsupported import CA_PROVIDERS, NOT_FOR_VAULT, Unsupported
 from pyconsul_agent.wire.go import mapstructure
@@ -41,8 +41,7 @@ VAULT_VARIABLES = {
 """Those of Vault's own client. Not VAULT_TOKEN: the API chooses the address that it would be sent to."""
 
 
-@struct
-class CASettings:
+class CASettings(GoStruct):
     """Consul's `ConsulCAProviderConfig` and, from `address` on, `VaultCAProviderConfig`."""
 
     leaf_ttl: Duration = wire("LeafCertTTL", default=Duration(72 * HOUR))

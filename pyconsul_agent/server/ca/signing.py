@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.ca.authority import Authority
 from pyconsul_agent.server.ca.certificates import check_intermediate, issued
 from pyconsul_agent.server.ca.csr import SigningRequest, read_request

@@ -7,10 +7,10 @@ that needs it, and deleted only after that root no longer does.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.errors import RaftError, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Proposer
 from pyconsul_agent.state import connect_ca

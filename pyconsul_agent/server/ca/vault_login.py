@@ -5,11 +5,10 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import field
 from typing import Any
 from urllib.parse import quote
 
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.unsupported import Unsupported
 
 SECRET_FOLDERS = ("/var/run/secrets/", "/run/secrets/")
@@ -33,8 +32,7 @@ FORGOTTEN_S = 16 * 60.0
 REFUSED_PAUSE_S = 30.0
 
 
-@dataclass(frozen=True, slots=True)
-class AuthMethod:
+class AuthMethod(Record):
     """How to log in to Vault."""
 
     type: str

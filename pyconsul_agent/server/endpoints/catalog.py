@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_registration
 from pyconsul_agent.server.acl.view import NameView, View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_mesh_write_for_extensions
@@ -11,6 +10,7 @@ from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import writes_config_name
 from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import EntryView
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED

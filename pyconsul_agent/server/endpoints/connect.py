@@ -6,11 +6,11 @@ Without `connect.enabled` every method answers that it is disabled, as in the or
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, serves
 from pyconsul_agent.state import config_entry, connect_ca

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, PermissionDenied, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.proposals import acting_as, current_actor
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.dispatch import RESTORING

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import allow
@@ -11,6 +10,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.acl.visible import sees_intention
 from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED, UPSERT_CAS
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED

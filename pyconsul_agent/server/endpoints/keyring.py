@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Protocol
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.serf.keys import KeyOutcome
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.structs import methods

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 
 from pyconsul_agent.errors import RaftError, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import Family, StoreFamily, serves
 from pyconsul_agent.server.endpoints.shared import propose

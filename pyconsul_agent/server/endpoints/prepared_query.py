@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import allow
@@ -14,6 +13,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.query import template
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import View, on_frozen_view, view_of
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves

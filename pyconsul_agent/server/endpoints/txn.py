@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from typing import TypeVar
 
 from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import (
@@ -27,7 +27,6 @@ from pyconsul_agent.server.seams import Endpoint, Proposer
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import changed, record
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
@@ -38,8 +37,7 @@ from pyconsul_agent.wire.expectations import catalog_expectation_problem
 ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)
 
 
-@record
-class _Checked:
+class _Checked(Record):
     """Operations that may be run, with their places in the request, or what speaks against them."""
 
     ops: Sequence[TxnOp]
@@ -101,7 +99,7 @@ class Txn:
             errors = asked.errors or (asked.placed(self._tried(asked)) if self._is_doubtful(asked) else ())
         if errors:
             return TxnResponse(results=None, errors=errors)
-        body = changed(request, ops=tuple(asked.ops))
+        body = replace(request, ops=tuple(asked.ops))
         result = await propose(self._proposer, CommandType.TXN, body, prefix="raft apply failed: ")
         if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")

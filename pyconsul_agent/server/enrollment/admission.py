@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from hmac import compare_digest
 
 from pyconsul_agent import patterns
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NoLeader, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
 from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
 from pyconsul_agent.runtime.raft.proposals import acting_as

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.raft.types import HardState
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.holdings import Holdings
 from pyconsul_agent.server.enrollment.rows import Row, Rows
 from pyconsul_agent.server.enrollment.stages import secrets_digest

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import replace
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError, reason_of
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
 from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, DNS, token_secret
 from pyconsul_agent.server.endpoints.acl.tokens import management_token
 from pyconsul_agent.server.endpoints.shared import propose

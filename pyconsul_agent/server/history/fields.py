@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
 from typing import Any
 
+from pyconsul_agent.record import fields
 from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, kind_of, name_of
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
 from pyconsul_agent.wire import msgpack

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
 from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
@@ -30,8 +30,7 @@ FORMAT = 2
 _NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
 
 
-@dataclass(slots=True, eq=False)
-class Segment:
+class Segment(MutableRecord, eq=False):
     """The changes behind index `after`, up to `through`. The folder keeps the sizes."""
 
     after: int

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
 
 from pyconsul_agent.acl.policies import MANAGEMENT, NEVER_NS, expires_ns
 from pyconsul_agent.acl.resolved import ANONYMOUS
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_NAMES, deletion_mark, management_token
 from pyconsul_agent.server.endpoints.shared import propose

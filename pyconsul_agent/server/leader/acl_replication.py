@@ -7,7 +7,6 @@ fetch the differences, delete, write. After a failure everything is compared ane
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.acl.filters import HIDDEN
@@ -15,7 +14,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, RPCError, bounded
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.seams import Proposer, Remote
 from pyconsul_agent.state.store import Store, row_id
@@ -46,8 +45,7 @@ BATCH_BYTES = 256 * 1024
 NO_RIGHTS = "the replication token may not read the secrets of tokens: it needs acl:write"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Kind:
+class Kind(Record, kw_only=True):
     """What is copied, and by which calls and commands."""
 
     name: str

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import LegacyIDRefused, RPCError, UnknownEntryKind
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.endpoints.config_entry import DELETE, UPSERT
 from pyconsul_agent.server.endpoints.shared import propose

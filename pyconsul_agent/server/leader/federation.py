@@ -11,7 +11,6 @@ Nothing is written while a server is known that may not understand the command (
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.backoff import backoff_s
@@ -19,6 +18,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose

@@ -6,11 +6,11 @@ Pure: the driver (autopilot.py) brings what raft, gossip and the servers themsel
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from functools import cmp_to_key
 
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, duration, record, seconds
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, duration, seconds
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
@@ -35,8 +35,7 @@ NEVER = Duration(-1)
 SERF_STATUS = {ALIVE: MemberStatus.ALIVE, FAILED: MemberStatus.FAILED, LEFT: MemberStatus.LEFT}
 
 
-@record
-class Moment:
+class Moment(Record):
     """One instant on both clocks: monotonic seconds to reckon with, wall nanoseconds to show."""
 
     monotonic: float
@@ -49,8 +48,7 @@ class Moment:
         return GoTime(whole, rest, 0)  # compat: of a server whose zone is UTC, not the -1 of Go's time.UTC
 
 
-@record
-class Standing:
+class Standing(Record):
     """A server of the raft configuration as last judged. `role` and `node_status` are raft-autopilot's words."""
 
     id: str
@@ -76,8 +74,7 @@ class Standing:
         return self.role in (LEADER, VOTER)
 
 
-@record
-class LeaderPosition:
+class LeaderPosition(Record):
     """The leader, and where its log ends."""
 
     id: str
@@ -202,8 +199,7 @@ def promotable(servers: Iterable[Standing], config: AutopilotConfig, now: float,
     ]
 
 
-@record
-class Removals:
+class Removals(Record):
     """Dead servers: raft ids to take out, and names of members to turn from failed to left."""
 
     stale_ids: tuple[str, ...] = ()

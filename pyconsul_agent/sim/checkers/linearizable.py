@@ -8,15 +8,14 @@ what the key was at some time. Conditional writes must have been done exactly wh
 from __future__ import annotations
 
 from bisect import bisect_right
-from dataclasses import dataclass
 
+from pyconsul_agent.record import Record
 from pyconsul_agent.sim.history import History, Operation, Truth, Violation
 
 REGISTER_OPERATIONS = ("set", "cas", "delete", "delete-cas")
 
 
-@dataclass(frozen=True, slots=True)
-class Version:
+class Version(Record):
     """What a key was from `index` on; `value` None: it was not there."""
 
     index: int

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.sim.history import History, Truth, Violation
 from pyconsul_agent.structs.requests import KVSRequest
 
 TTL_SLACK_S = 0.001
 
 
-@dataclass(slots=True)
-class _Lock:
+class _Lock(MutableRecord):
     holder: str = ""
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import heapq
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 
 from pyconsul_agent.errors import NotLeader, RestoredWhileCommitting
 from pyconsul_agent.raft.config import RaftConfig
@@ -24,6 +23,7 @@ from pyconsul_agent.raft.types import (
     Request,
     Role,
 )
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.sim.raft.judge import Judge, Machine, Node, require
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -35,8 +35,7 @@ from pyconsul_agent.structs.raft import (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Weather:
+class Weather(Record, kw_only=True):
     """How bad a run is. Probabilities per message or per second of virtual time."""
 
     loss: float = 0.02
@@ -55,6 +54,9 @@ class Weather:
     writes: float = 20.0
 
 
+FAIR = Weather()
+
+
 START_S = 100.0
 CALM_LATENCY_S = CALM_SYNC_S = 0.02
 """At most, once a run is healed: far below the 150 ms in which a leader must hear from its quorum."""
@@ -71,7 +73,7 @@ class Simulation:
         *,
         size: int = 4,
         voters: int = 3,
-        weather: Weather = Weather(),
+        weather: Weather = FAIR,
         config: RaftConfig | None = None,
     ) -> None:
         self.rng = random.Random(seed)  # noqa: S311

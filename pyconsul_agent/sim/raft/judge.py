@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 import zlib
-from dataclasses import dataclass, field, replace
 
 from pyconsul_agent.raft import messages
 from pyconsul_agent.raft.config import RaftConfig
@@ -20,6 +19,7 @@ from pyconsul_agent.raft.types import (
     Request,
     Role,
 )
+from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -45,8 +45,7 @@ def require(holds: bool, invariant: str, *details: object) -> None:
         raise InvariantBroken(f"{invariant}: {details!r}")
 
 
-@dataclass(slots=True)
-class Machine:
+class Machine(MutableRecord):
     """A state machine that is only a rolling hash."""
 
     index: int = 0
@@ -64,8 +63,7 @@ class Machine:
         return Machine(self.index, self.digest)
 
 
-@dataclass(slots=True)
-class Disk:
+class Disk(MutableRecord):
     """What survives a crash. A Ready is one transaction: all of it or nothing."""
 
     hard: HardState = HardState()
@@ -155,8 +153,7 @@ class Disk:
         return InitialState(self.hard, self.snapshot, self.first, self.last, last_term, tuple(found), unproven)
 
 
-@dataclass(slots=True)
-class Node:
+class Node(MutableRecord):
     """One server: its disk, and while it runs its core and state machine."""
 
     server: Server

@@ -7,12 +7,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import field, replace
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 
@@ -20,8 +19,7 @@ CHUNK_BYTES = 64 * 1024
 RETAIN = 2
 
 
-@dataclass(slots=True)
-class RaftDisk:
+class RaftDisk(MutableRecord):
     """What is durable."""
 
     hard_state: HardState = HardState()
@@ -207,8 +205,7 @@ class SimRaftStorage:
         return False
 
 
-@dataclass(frozen=True, slots=True)
-class _Reader:
+class _Reader(Record):
     disk: RaftDisk
 
     def term(self, index: int) -> int | None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import dataclasses
 import json
 import math
 import re
@@ -23,11 +22,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 
 from pyconsul_agent import patterns
-from pyconsul_agent.records import compile_function
+from pyconsul_agent.record import fields, is_record, replace
 from pyconsul_agent.structs.base import Duration, Float32, GoTime, written_if
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, batches, rows_in
-from pyconsul_agent.wire.go.gotypes import format_duration, format_time
+from pyconsul_agent.wire.go.compiled import compile_function
+from pyconsul_agent.wire.go.gotime import format_time
+from pyconsul_agent.wire.go.gotypes import format_duration
 
 try:
     import orjson
@@ -84,8 +85,8 @@ def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
 def _object_pieces(value: Any) -> Iterator[bytes]:
     if isinstance(value, HoldsRows):
         holder: Any = value
-        large = [each for each in dataclasses.fields(holder) if _has_parts(getattr(holder, each.name))]
-        value = Ordered(render(dataclasses.replace(holder, **{each.name: (0,) for each in large})))
+        large = [each for each in fields(holder) if _has_parts(getattr(holder, each.name))]
+        value = Ordered(render(replace(holder, **{each.name: (0,) for each in large})))
         value.update({each.metadata.get("json", each.metadata["wire"]): getattr(holder, each.name) for each in large})
     keys = list(value) if type(value) is Ordered else sorted(value, key=_sort_key)
     if len(keys) > LARGE:
@@ -100,7 +101,7 @@ def _object_pieces(value: Any) -> Iterator[bytes]:
 
 
 def _has_parts(value: object) -> bool:
-    return bool(value) and (isinstance(value, tuple | dict) or dataclasses.is_dataclass(value))
+    return bool(value) and (isinstance(value, tuple | dict) or is_record(value))
 
 
 def render(value: Any) -> Any:
@@ -123,7 +124,7 @@ def render(value: Any) -> Any:
         return dict(value)
     if kind is float:
         return _plain_float(value)
-    if dataclasses.is_dataclass(kind):
+    if is_record(kind):
         made = _STRUCTS[kind] = _renderer(kind)
         return made(value)
     if isinstance(value, Mapping):
@@ -254,7 +255,7 @@ def _renderer(kind: Any) -> Render:
     names: dict[str, Any] = {"render": render, "utf8": _utf8, "as_key": _render_key, "duration": format_duration}
     names["single"] = _plain_single
     lines = ["result = {}"]
-    for field in dataclasses.fields(kind):
+    for field in fields(kind):
         if field.metadata.get("json_hidden"):
             continue
         hint, item = hints[field.name], f"value.{field.name}"
@@ -270,11 +271,11 @@ def _renderer(kind: Any) -> Render:
             shown = f"None if {item} is None else {'as_key' if hint is bytes else 'render'}({item})"
         line = f"result[{field.metadata.get('json', field.metadata['wire'])!r}] = {shown}"
         condition = written_if(field, hint, "json_omit")
-        if condition and dataclasses.is_dataclass(hint):
+        if condition and is_record(hint):
             names[f"empty_{field.name}"] = cast(Any, hint)()
             condition += f" and {item} != empty_{field.name}"
         lines.append(f"if {condition}: {line}" if condition else line)
-    return compile_function("value", [*lines, "return result"], names)
+    return compile_function(f"{kind.__name__} to JSON", [*lines, "return result"], names)
 
 
 def _render_key(item: bytes) -> str:

@@ -7,7 +7,6 @@ themselves which further names they go by (`structs.base`).
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import math
 import types
@@ -17,11 +16,13 @@ from functools import cache, partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from pyconsul_agent import patterns
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Duration, GoTime
 from pyconsul_agent.structs.catalog import ServiceConnect
 from pyconsul_agent.structs.checks import WITHOUT_MEANING, CheckType, Expectation
 from pyconsul_agent.structs.health import HealthCheckDefinition
-from pyconsul_agent.wire.go.gotypes import from_base64, parse_duration, parse_time, quote
+from pyconsul_agent.wire.go.gotime import parse_time
+from pyconsul_agent.wire.go.gotypes import from_base64, parse_duration, quote
 
 T = TypeVar("T")
 
@@ -284,7 +285,7 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
     """The fields by their names in lower case."""
     hints = typing.get_type_hints(form)
     found: dict[str, _Field] = {}
-    for field in dataclasses.fields(form):
+    for field in fields(form):
         if field.metadata.get("json_hidden"):
             continue
         go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
@@ -342,7 +343,7 @@ def _converter(hint: Any, rules: _Rules) -> Convert:
     """The conversion to what `hint` says; worked out once for each field."""
     if (simple := _SIMPLE.get(hint)) is not None:
         return simple
-    if dataclasses.is_dataclass(hint):
+    if is_record(hint):
         return partial(_struct, hint, rules)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (types.UnionType, typing.Union):

@@ -1,4 +1,4 @@
-"""time.Time in Go's binary form, a raw string of 15 bytes.
+"""Go's time.Time as text (RFC 3339), and in its binary form, a raw string of 15 bytes:
 
 | bytes | content                                                            |
 |-------|--------------------------------------------------------------------|
@@ -13,12 +13,17 @@
 
 from __future__ import annotations
 
+import datetime
 import struct
 
+from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import ZERO_TIME_UNIX_SECONDS, GoTime
+from pyconsul_agent.wire.go.gotypes import quote
 
 _LAYOUT = struct.Struct(">Bqih")
+_EPOCH = datetime.datetime(1970, 1, 1)
+_RFC3339 = patterns.pattern(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))")
 
 
 def encode_time(value: GoTime) -> bytes:
@@ -34,3 +39,29 @@ def decode_time(data: bytes) -> GoTime:
         raise DecodeError(f"not a Go time: {len(data)} bytes")
     _, since_year_one, nanoseconds, offset = _LAYOUT.unpack_from(data)
     return GoTime(since_year_one + ZERO_TIME_UNIX_SECONDS, nanoseconds, offset)
+
+
+def format_time(value: GoTime) -> str:
+    """RFC 3339 with nanoseconds as Go's JSON prints it: trailing zeros cut, `Z` for UTC."""
+    offset = 0 if value.offset_minutes == -1 else value.offset_minutes
+    moment = _EPOCH + datetime.timedelta(seconds=value.unix_seconds, minutes=offset)
+    fraction = f".{value.nanoseconds:09d}".rstrip("0") if value.nanoseconds else ""
+    zone = f"{'-' if offset < 0 else '+'}{abs(offset) // 60:02d}:{abs(offset) % 60:02d}" if offset else "Z"
+    return f"{moment.isoformat()}{fraction}{zone}"
+
+
+def parse_time(text: str) -> GoTime:
+    """An instant as JSON has it (RFC 3339). Raises ValueError."""
+    match = _RFC3339.fullmatch(text)
+    try:
+        if match is None:
+            raise ValueError
+        day, clock, fraction, sign, hours, minutes = match.groups()
+        when = datetime.datetime.fromisoformat(f"{day}T{clock}")
+        if int(hours or 0) > 23 or int(minutes or 0) > 59:
+            raise ValueError
+    except ValueError:
+        raise ValueError(f'parsing time {quote(text)} as "2006-01-02T15:04:05Z07:00": cannot parse it') from None
+    offset = (int(hours or 0) * 60 + int(minutes or 0)) * (-1 if sign == "-" else 1)
+    nanoseconds = int((fraction or "0")[:9].ljust(9, "0"))
+    return GoTime(int((when - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)

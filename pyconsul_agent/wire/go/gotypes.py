@@ -1,4 +1,4 @@
-"""Go's text forms: durations (`1h0m0s`), integers as strconv reads them, RFC 3339 times, quoted strings.
+"""Go's text forms: durations (`1h0m0s`), integers as strconv reads them, quoted strings.
 
 >>> format_duration(90_000_000_000)
 '1m30s'
@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import base64
 import binascii
-import datetime
+from typing import TYPE_CHECKING, cast
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import Duration, GoTime
+
+if TYPE_CHECKING:  # the blocking client imports this module, and works without msgspec
+    from pyconsul_agent.structs.base import Duration
 
 _UNITS = {
     "ns": 1,
@@ -64,7 +66,7 @@ def parse_duration(text: str) -> Duration:
     """
     at = 1 if text[:1] in ("+", "-") else 0
     if text[at:] == "0":
-        return Duration(0)
+        return cast("Duration", 0)
     if at == len(text):
         raise ValueError(f"time: invalid duration {quote(text)}")
     total = 0
@@ -86,7 +88,7 @@ def parse_duration(text: str) -> Duration:
         if total > DURATION_MAX:
             raise ValueError(f"time: invalid duration {quote(text)}")
         at = part.end()
-    return Duration(-total if text[0] == "-" else total)
+    return cast("Duration", -total if text[0] == "-" else total)
 
 
 def _count(digits: str) -> int:
@@ -165,18 +167,6 @@ def parse_bool(text: str) -> bool:
     raise ValueError(f"strconv.ParseBool: parsing {quote(text)}: invalid syntax")
 
 
-def format_time(value: GoTime) -> str:
-    """RFC 3339 with nanoseconds as Go's JSON prints it: trailing zeros cut, `Z` for UTC."""
-    offset = 0 if value.offset_minutes == -1 else value.offset_minutes
-    moment = _EPOCH + datetime.timedelta(seconds=value.unix_seconds, minutes=offset)
-    fraction = f".{value.nanoseconds:09d}".rstrip("0") if value.nanoseconds else ""
-    zone = f"{'-' if offset < 0 else '+'}{abs(offset) // 60:02d}:{abs(offset) % 60:02d}" if offset else "Z"
-    return f"{moment.isoformat()}{fraction}{zone}"
-
-
-_EPOCH = datetime.datetime(1970, 1, 1)
-
-
 def from_base64(text: str) -> bytes:
     """The bytes of a base64 text, in which line ends do not count. Raises ValueError with Go's text."""
     text = text.replace("\r", "").replace("\n", "")
@@ -185,26 +175,6 @@ def from_base64(text: str) -> bytes:
     except binascii.Error:
         wrong = next((at for at, character in enumerate(text) if character not in _BASE64), len(text) // 4 * 4)
         raise ValueError(f"illegal base64 data at input byte {wrong}") from None
-
-
-_RFC3339 = patterns.pattern(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))")
-
-
-def parse_time(text: str) -> GoTime:
-    """An instant as JSON has it (RFC 3339). Raises ValueError."""
-    match = _RFC3339.fullmatch(text)
-    try:
-        if match is None:
-            raise ValueError
-        day, clock, fraction, sign, hours, minutes = match.groups()
-        when = datetime.datetime.fromisoformat(f"{day}T{clock}")
-        if int(hours or 0) > 23 or int(minutes or 0) > 59:
-            raise ValueError
-    except ValueError:
-        raise ValueError(f'parsing time {quote(text)} as "2006-01-02T15:04:05Z07:00": cannot parse it') from None
-    offset = (int(hours or 0) * 60 + int(minutes or 0)) * (-1 if sign == "-" else 1)
-    nanoseconds = int((fraction or "0")[:9].ljust(9, "0"))
-    return GoTime(int((when - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)
 
 
 def base64_problem(text: str) -> str:

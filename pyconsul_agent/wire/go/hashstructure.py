@@ -6,12 +6,12 @@ map are joined by xor, so their order does not matter.
 
 from __future__ import annotations
 
-import dataclasses
 import struct
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from typing import Any
 
+from pyconsul_agent.record import fields
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_effect import AFTER_1_16
 
@@ -97,6 +97,6 @@ def _fields(form: Any) -> list[tuple[str, str, int, bool]]:
             32 if each.type == "Float32" else each.metadata.get("bits", 64),
             str(each.type).startswith(("tuple", "Mapping", "bytes")),
         )
-        for each in dataclasses.fields(form)
+        for each in fields(form)
         if each.metadata["wire"] not in IGNORED
     ]

@@ -18,7 +18,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 CHARACTERS_MAX = 4 * 1024 * 1024
 """Longest text that is read."""
@@ -30,8 +30,7 @@ Value = Any
 """str, bool, int, float, list of values, or `Block`."""
 
 
-@record
-class Item:
+class Item(Record):
     """`key = value`, or a block whose further keys are labels: `service "web" { ... }`.
 
     `offset` is where it starts, `value_offset` where its value does.
@@ -43,8 +42,7 @@ class Item:
     value_offset: int = 0
 
 
-@record
-class Block:
+class Block(Record):
     """The items between braces, in order."""
 
     items: tuple[Item, ...]

@@ -11,16 +11,17 @@ is reported, not refused: the caller decides.
 
 from __future__ import annotations
 
-import dataclasses
 import types
 import typing
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, cast
 
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
 from pyconsul_agent.structs.checks import WITHOUT_MEANING_IN_FILES, CheckType, Expectation
-from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_time
+from pyconsul_agent.wire.go.gotime import parse_time
+from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 
 T = TypeVar("T")
 
@@ -98,25 +99,25 @@ def _go_fields(form: type, later: bool = True) -> dict[str, _Field]:
     hints = typing.get_type_hints(form)
     return {
         _folded(field.metadata["wire"]): _Field(field.name, field.metadata["wire"], hints[field.name])
-        for field in dataclasses.fields(form)
+        for field in fields(form)
         if field.metadata["wire"] and (later or not field.metadata.get("own"))
     } | {
         _folded(field.metadata["alias"]): _Field(field.name, field.metadata["wire"], hints[field.name])
-        for field in dataclasses.fields(form)
+        for field in fields(form)
         if "alias" in field.metadata
     }
 
 
 @cache
 def _unset(form: type) -> dict[str, Any]:
-    return {field.name: field.metadata["unset"] for field in dataclasses.fields(form) if field.metadata.get("unset")}
+    return {field.name: field.metadata["unset"] for field in fields(form) if field.metadata.get("unset")}
 
 
 @cache
 def _file_fields(form: type) -> dict[str, _Field]:
     hints = typing.get_type_hints(form)
     found = {}
-    for field in dataclasses.fields(form):
+    for field in fields(form):
         if key := field.metadata.get("key", field.name):
             found[key] = _Field(field.name, key, hints[field.name])
             if field.metadata.get("go_key"):
@@ -192,7 +193,7 @@ class _Decoder:
             )
         if hint is Any:
             return self._rules.opaque(value, depth)
-        if dataclasses.is_dataclass(hint):
+        if is_record(hint):
             return self.struct(cast(type, hint), {} if value is None else value, path, depth)
         return self._mapping(arguments[1], value, path, depth)
 

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 CHARACTERS_MAX = 4096
 SIZE_MAX = 4096
@@ -48,8 +48,7 @@ class Budget:
             raise BadRegexp("searching this much text could take too long; simplify the regular expression")
 
 
-@record
-class Regexp:
+class Regexp(Record):
     """A compiled expression. Searches are unanchored, and raise BadRegexp when their budget is used up."""
 
     program: Any

@@ -10,9 +10,9 @@ from __future__ import annotations
 import heapq
 import random
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
 from typing import Any
 
+from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.serf.core import Serf
@@ -35,8 +35,7 @@ DATACENTER = "dc1"
 Joined = Callable[[str | None], None]
 
 
-@dataclass(slots=True, eq=False)
-class PoolAgent:
+class PoolAgent(MutableRecord, eq=False):
     """One member. `lives` counts its starts; `lag` is what a wake-up tells its core."""
 
     name: str

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
+from pyconsul_agent.record import MutableRecord, field, fields, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.serf.effects import QueryReceived, Reconnect, SendUser, SerfEffect
@@ -51,8 +51,7 @@ STREAM_FAILURES = {"refuse": "connection refused", "hang": "i/o timeout"}
 ROUNDS_MAX = 1000
 
 
-@dataclass(slots=True)
-class _Member:
+class _Member(MutableRecord):
     name: str
     address: Address
     swim: Swim
@@ -470,7 +469,7 @@ def _pairs(pairs: Iterable[tuple[str, object]]) -> str:
 
 def _short(effect: object) -> str:
     """An effect without the parts that say nothing."""
-    names = [name for name in getattr(effect, "__slots__", ()) if name not in ("source", "data")]
+    names = [each.name for each in fields(effect) if each.name not in ("source", "data")]
     values = []
     for name in names:
         value = getattr(effect, name)

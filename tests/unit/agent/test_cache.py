@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -12,6 +11,7 @@ from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import Cache, key_of
 from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, encoded_bytes
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceNode
 from pyconsul_agent.structs.requests import (

@@ -5,7 +5,6 @@ import importlib
 import inspect
 import random
 import sys
-from dataclasses import replace
 
 import pytest
 
@@ -20,6 +19,7 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, runs_code, type_of

@@ -6,7 +6,8 @@ import pytest
 
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import AgentTLS, Material, TLSSettings, load_contexts, outside_context
+from pyconsul_agent.env.tls import AgentTLS, Material, TLSSettings, load_contexts
+from pyconsul_agent.env.tls_client import outside_context
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
 from tests.support.addresses import own

@@ -1,7 +1,6 @@
 """Services of containers: what their labels mean, and how they come and go with an engine's containers."""
 
 import asyncio
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +13,7 @@ from pyconsul_agent.app.parts import make_containers
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.docker_engine import DockerEngine
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
 from tests.support.docker_engine import container, fake_engine

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -11,6 +10,7 @@ from pyconsul_agent.agent import antientropy
 from pyconsul_agent.agent.antientropy import AntiEntropy, scale
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServiceList
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.methods import Empty

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -13,6 +12,7 @@ from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.client.streaming import REFUSED_S, Streams
 from pyconsul_agent.errors import DecodeError, NoServers, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.server import RPCServer

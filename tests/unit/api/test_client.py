@@ -33,6 +33,7 @@ WITHOUT_A_CALL = {
     r"/agent/connect/(authorize|ca/roots)": "`consul.tls` asks it",
     r"/internal/|POST /v1/discovery-chain|/coordinate/update": "for agents, proxies and tools",
     r"/status/diagnosis|/health/external": "for `troubleshoot` and the web interface",
+    r"/operator/enrollment/": "for the `cluster` commands and the web interface",
     r"/peerings|/exported-services": "there is no cluster peering",
 }
 ID = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"

@@ -361,18 +361,18 @@ def test_an_agent_imports_rarely_used_modules_only_when_they_are_needed():
     assert imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
 
 
-def test_a_plain_start_stays_within_its_budget_of_modules_and_compiled_classes():
-    """Each module costs a quarter of a millisecond. Import a new feature where it is first used."""
+def test_a_plain_start_stays_within_its_budget_of_modules_and_standard_dataclasses():
+    """A module costs a quarter of a millisecond, a dataclass a whole one. Import a new feature at its first use."""
     script = (
         "import sys, dataclasses, pyconsul_agent.app.process, pyconsul_agent.server.node; "
         "ours = [module for name, module in sys.modules.items() if name.startswith('pyconsul_agent')]; "
         "classes = {each for module in ours for each in vars(module).values() if isinstance(each, type)}; "
-        "print(len(ours), sum(isinstance(vars(each).get('__dataclass_fields__'), dict) for each in classes))"
+        "print(len(ours), sum(map(dataclasses.is_dataclass, classes)))"
     )
     told = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     modules, classes = map(int, told.split())
-    assert modules <= 548
-    assert classes <= 115
+    assert modules <= 550
+    assert classes <= 5
 
 
 def test_a_client_agent_imports_no_server():

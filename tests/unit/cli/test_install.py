@@ -4,7 +4,6 @@ import io
 import os
 import pwd
 import stat
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +12,7 @@ from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.commands import install, install_outcome
 from pyconsul_agent.cli.commands.troubleshoot import Outcome, Seen
 from pyconsul_agent.cli.main import main
+from pyconsul_agent.record import replace
 from pyconsul_agent.wire.join_token import JoinToken
 from tests.support.processes import ROOT
 

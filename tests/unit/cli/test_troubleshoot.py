@@ -4,7 +4,6 @@ import io
 import json
 import re
 import socket
-from dataclasses import replace
 
 import pytest
 
@@ -12,6 +11,7 @@ from pyconsul_agent.cli import recovery_token
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import troubleshoot
 from pyconsul_agent.cli.commands.troubleshoot import Seen, dial_member, dns_fault, faults_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
 from tests.unit.cli.commands_support import ask

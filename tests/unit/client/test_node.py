@@ -1,13 +1,13 @@
 """What a client agent says of itself in the LAN pool, on simulated hosts."""
 
 import json
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.app.settings import client_config
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options, Resolved
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.sim.env import make_env
 from tests.support.loops import run_sim

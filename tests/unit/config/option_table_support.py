@@ -2,7 +2,6 @@
 
 import fnmatch
 import re
-from dataclasses import fields
 from pathlib import Path
 
 from pyconsul_agent.config import build
@@ -10,6 +9,7 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
+from pyconsul_agent.record import fields
 
 ROOT = Path(__file__).resolve().parents[3]
 IP = "10.0.0.1"

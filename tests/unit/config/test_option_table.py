@@ -8,7 +8,6 @@ need more, a test elsewhere is named.
 import asyncio
 import contextlib
 import fnmatch
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -26,6 +25,7 @@ from pyconsul_agent.config import build
 from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream

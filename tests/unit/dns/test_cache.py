@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -11,6 +10,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.errors import NoServers
 from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.health import CheckServiceNode

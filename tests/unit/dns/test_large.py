@@ -1,7 +1,6 @@
 """Answers for large services are made in slices, and hold what those made at once would."""
 
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -11,6 +10,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import finish
 from pyconsul_agent.interfaces.dns.plan import plan
 from pyconsul_agent.interfaces.dns.prepared import prepare
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes

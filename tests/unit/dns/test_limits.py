@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections import Counter
-from dataclasses import replace
 from ipaddress import ip_network
 
 import pytest
@@ -14,6 +13,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.config.options import NEARBY
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import may_recurse
+from pyconsul_agent.record import replace
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import run
 from tests.unit.dns.prepared_support import Asker, web

@@ -40,7 +40,7 @@ def test_importing_the_package_imports_none_of_it():
     code = "import sys, pyconsul_agent; print(*(name for name in sys.modules if name.startswith('pyconsul_agent')))"
     environment = {**os.environ, "PYTHONPATH": str(Path(pyconsul_agent.__file__).parents[1])}
     told = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
-    assert set(told.stdout.split()) == {"pyconsul_agent", "pyconsul_agent.records", "pyconsul_agent.version"}
+    assert set(told.stdout.split()) == {"pyconsul_agent", "pyconsul_agent.version"}
 
 
 async def test_an_agent_ends_with_its_block_even_when_that_fails():

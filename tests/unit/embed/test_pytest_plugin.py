@@ -103,7 +103,7 @@ def test_without_a_fixture_nothing_is_imported_and_without_asyncio_nothing_misse
 import sys
 def test_imports():
     ours = {name for name in sys.modules if name.startswith("pyconsul_agent")}
-    assert ours == {"pyconsul_agent", *(f"pyconsul_agent.{name}" for name in ("records", "version", "pytest_plugin"))}
+    assert ours == {"pyconsul_agent", *(f"pyconsul_agent.{name}" for name in ("version", "pytest_plugin"))}
     assert "asyncio" not in sys.modules
 def test_blocking(consul):
     consul.kv.put("a", "1")

@@ -15,7 +15,8 @@ from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import api_of
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import CheckTLS, Material, TLSSettings, client_context, outside_context
+from pyconsul_agent.env.tls import CheckTLS, Material, TLSSettings
+from pyconsul_agent.env.tls_client import client_context, outside_context
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.watch.handler import HTTP
 from tests.support.certificates import Authority, p256_key

@@ -12,7 +12,8 @@ from pyconsul_agent.api.connection import from_environment
 from pyconsul_agent.env.failures import tls_reason
 from pyconsul_agent.env.pem import certificates, load_pair
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.env.tls import Issued, Material, TLSSettings, client_context, load_contexts, outside_context
+from pyconsul_agent.env.tls import Issued, Material, TLSSettings, load_contexts
+from pyconsul_agent.env.tls_client import client_context, outside_context
 from tests.support.certificates import SERVER, Authority, p256_key
 from tests.unit.env.tls_support import certificate, connect, private
 

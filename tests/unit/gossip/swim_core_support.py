@@ -1,8 +1,8 @@
 """What test_swim_core.py shares with other tests."""
 
 import random
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.effects import (

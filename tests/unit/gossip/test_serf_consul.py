@@ -1,11 +1,11 @@
 """Consul's tags, names and join rules, checked against what 1.10.11 agents were seen to send."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import (
     AgentTags,
     LanRules,

@@ -1,9 +1,8 @@
 """Several members on a virtual network: what a pool does as a whole, in virtual time."""
 
-from dataclasses import replace
-
 import pytest
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.swim.config import LAN, WAN
 from pyconsul_agent.swim.effects import (
     BroadcastFinished,

@@ -1,11 +1,10 @@
 """One member, hand-fed: probing step by step, answers, streams, limits, keys."""
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.swim import streams
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import HANDOFF_QUEUE_MAX, LAN, PENDING_ACKS_MAX

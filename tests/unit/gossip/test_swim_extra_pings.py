@@ -1,11 +1,10 @@
 """Pings beside the probes: how many, to whom, and what silence and answers mean."""
 
-from dataclasses import replace
-
 import pytest
 
 from pyconsul_agent.app.settings import swim
 from pyconsul_agent.config.options import GOSSIP_WAN, Gossip
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberEventKind
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import OpenStream, PingComplete

@@ -1,8 +1,8 @@
 """A new incarnation is told to the members in turn: to whom, how often, how fast, and when it ends."""
 
 from collections import Counter
-from dataclasses import replace
 
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import SendPacket

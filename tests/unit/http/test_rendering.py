@@ -1,7 +1,5 @@
 """Heads of answers that are kept: the bytes are those of heads made anew, and few are kept."""
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,6 +8,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server import rendering
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.record import replace
 
 
 @pytest.fixture(autouse=True)

@@ -40,10 +40,9 @@ def test_a_log_line_needs_the_whole_classic_form():
 
 
 def test_the_banner_is_the_agents_own_classic_screen():
-    from dataclasses import replace
-
     from pyconsul_agent.config.banner import banner as screen
     from pyconsul_agent.config.options import Options
+    from pyconsul_agent.record import replace
 
     options = Options(node_name="n1", datacenter="dc1", server=True, bootstrap=True, log_format="classic")
     resolved = replace(options.resolved, client=("127.0.0.1",), advertise="127.0.0.1")

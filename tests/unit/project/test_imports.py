@@ -17,7 +17,7 @@ ALLOWED: dict[str, set[str]] = {
     "bounded": set(),
     "hostport": set(),
     "patterns": set(),
-    "records": set(),
+    "record": set(),
     "structs": {"errors", "version"},
     "wire": {"structs", "errors", "version"},
     "swim": {"wire", "structs", "errors"},
@@ -135,7 +135,7 @@ FOLDERS: dict[str, set[str]] = {
     "sim.raft": {"sim"},
     "wire.go": set(),
 }
-FOR_EVERYBODY = {"backoff", "bounded", "hostport", "patterns", "records"}
+FOR_EVERYBODY = {"backoff", "bounded", "hostport", "patterns", "record"}
 SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {

@@ -3,7 +3,6 @@
 import io
 import re
 import runpy
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from pyconsul_agent.cli.commands.config_explain import descriptions, entry_of
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.build import VALUES_WITHOUT_EFFECT
 from pyconsul_agent.config.keys import all_keys
+from pyconsul_agent.record import fields
 from scripts.references import python_names
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -23,7 +23,7 @@ from pyconsul_agent.query.bexpr.fields import fields_of
 from pyconsul_agent.query.bexpr.grammar import Both, Either, Match, Not
 from pyconsul_agent.query.bexpr.unquote import unquote
 from pyconsul_agent.server.endpoints.shared import filtered
-from pyconsul_agent.structs.base import Duration, GoTime, struct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     Node,
@@ -226,8 +226,7 @@ def test_every_kind_of_row_has_fields_of_known_kinds():
     }  # fmt: skip
 
 
-@struct
-class Intention:
+class Intention(GoStruct):
     """Of the types that rows elsewhere have."""
 
     created_at: GoTime = wire("CreatedAt", default=GoTime())

@@ -1,12 +1,11 @@
 """What templates of prepared queries give for a name, and which are refused."""
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.query.template import BadTemplate, check, render
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.prepared_query import (
     PreparedQuery,
     QueryDatacenterOptions,

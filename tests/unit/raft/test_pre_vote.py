@@ -2,13 +2,13 @@
 
 import asyncio
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Refusal, Request, Role
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.peers import presence_check
 from pyconsul_agent.serf.consul import ServerTags, server_tags
 from pyconsul_agent.server.directory import ServerDirectory

@@ -1,10 +1,9 @@
 """A user's restore while everything goes wrong: the old state or the new one, on all servers, whenever who crashes."""
 
-from dataclasses import replace
-
 import pytest
 
 from pyconsul_agent.raft import messages, snapshotting
+from pyconsul_agent.record import replace
 from pyconsul_agent.sim.raft.harness import Simulation, Weather
 from pyconsul_agent.sim.raft.judge import InvariantBroken
 

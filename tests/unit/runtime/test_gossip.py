@@ -2,11 +2,11 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.errors import DecodeError, NetError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.cipher import AESCipher, GossipSeal
 from pyconsul_agent.runtime.gossip.driver import GossipDriver

@@ -4,12 +4,12 @@ import asyncio
 import os
 import shutil
 import sqlite3
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.log_mark import SIZE, Mark, Reached
 from pyconsul_agent.runtime.raft.storage import MARK_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime

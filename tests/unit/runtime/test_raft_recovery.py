@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from dataclasses import replace
 
 import pytest
 
@@ -10,6 +9,7 @@ from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.errors import ConfigError, RaftError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.types import HardState
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import recovery as raft_recovery
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.server.recovery import recover_if_asked

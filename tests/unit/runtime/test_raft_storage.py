@@ -9,13 +9,13 @@ import subprocess
 import sys
 import threading
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.env.real_worker import RealWorker
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import snapshot_files as raft_snapshots
 from pyconsul_agent.runtime.raft import storage as raft_storage
 from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT, entry_of

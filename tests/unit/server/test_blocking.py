@@ -277,8 +277,8 @@ def test_blocking_read_without_a_wait_ends_after_the_configured_default():
     run(scenario())
 
 
-class Reply(IndexedDirEntries):
-    """Without slots, so that a test can see it go."""
+class Reply(IndexedDirEntries, weakref=True):
+    """Takes weak references, so that a test can see it go."""
 
 
 def test_a_sleeping_read_keeps_nothing_of_what_it_read():

@@ -2,13 +2,13 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import NotLeader, RPCError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries

@@ -2,11 +2,11 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.errors import LeadershipLost
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.dispatch import Dispatcher

@@ -2,11 +2,11 @@
 
 import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.errors import LeadershipLost, NoLeader, NoPathToDatacenter, NotLeader, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.dispatch import Dispatcher

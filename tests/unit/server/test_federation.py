@@ -1,13 +1,13 @@
 """Federation states: a leader tells its own, copies the primary's, and forgets datacenters that are gone."""
 
 import asyncio
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.consistency import Consistency, LeaderWait

@@ -4,7 +4,6 @@ import asyncio
 import os
 import stat
 import tarfile
-from dataclasses import replace
 from pathlib import Path
 
 import msgpack
@@ -14,6 +13,7 @@ from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.rules import Rule, Rules
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history import journal as module

@@ -1,12 +1,12 @@
 """Leader duties: what keeps them going, and what they must not do."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import CannotBeSpared, DialError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.directory import ServerDirectory, servers_by_id
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.session import Sessions

@@ -1,13 +1,13 @@
 """A lock delay holds from the moment at which the holder's session ends in the log, not from when somebody sees it."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state.store import Store

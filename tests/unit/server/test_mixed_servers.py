@@ -1,6 +1,5 @@
 """What a leader of ours logs, Consul's servers apply alike, and the reverse; else `Divergence` names it."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.divergence import divergence
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries

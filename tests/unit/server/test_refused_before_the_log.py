@@ -1,6 +1,5 @@
 """Commands that a server of Consul would apply differently, or could not restore, never reach the log."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.catalog import Catalog, checked_registration
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import registration

@@ -1,6 +1,5 @@
 """Under random writes, an answer that changes wakes its watcher, and its index is above that of all earlier answers."""
 
-from dataclasses import replace
 from itertools import product
 from unittest.mock import AsyncMock, MagicMock
 
@@ -14,6 +13,7 @@ from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.apply import Defect
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.record import replace
 from pyconsul_agent.server import methods
 from pyconsul_agent.server.acl.enabled import enabled
 from pyconsul_agent.server.feeds import Feed, Reader

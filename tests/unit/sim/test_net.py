@@ -6,7 +6,7 @@ import ssl
 import pytest
 
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.tls import client_context
+from pyconsul_agent.env.tls_client import client_context
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 from pyconsul_agent.sim.listener import BACKLOG_MAX
 from pyconsul_agent.sim.net import LinkOptions

@@ -2,13 +2,13 @@
 
 import base64
 import itertools
-from dataclasses import replace
 
 import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.state import (
     acl,
     catalog,

@@ -1,7 +1,6 @@
 """Metrics on their way: series, meters, and the sinks outside, which must never hold anything up."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
@@ -9,6 +8,7 @@ from pyconsul_agent.app.metrics import Metrics, outlets
 from pyconsul_agent.config.options import Telemetry
 from pyconsul_agent.env.base import NoHost, serve_streams
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.meters import LOOKUPS_MAX, HTTPMeter, RPCMeter, count_event

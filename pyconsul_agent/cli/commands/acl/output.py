@@ -8,15 +8,14 @@ from collections.abc import Callable, Iterable, Sequence
 
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import Row
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go import gojson
 
 _ZEROS = {"Datacenters": None, "Config": None, "Hash": None, "Local": False, "Legacy": False}
 _TIME = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
 
 
-@dataclass(frozen=True, slots=True)
-class Layout:
+class Layout(Record):
     """`fields` are those of the JSON form; one with `?` is left out when empty. `text` gets a row and -meta."""
 
     fields: str

@@ -12,7 +12,7 @@ from pyconsul_agent.cli.failures import Failure, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.documents import text_of
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -105,8 +105,7 @@ def _text(data: bytes, failed: str) -> str:
         raise Failure(f"{failed}{error}") from None
 
 
-@dataclass(frozen=True, slots=True)
-class Kind:
+class Kind(Record):
     """Objects that have an ID. `builtin` maps the names that may stand for an ID."""
 
     noun: str

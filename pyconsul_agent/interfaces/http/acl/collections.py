@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.acl.review import review
@@ -19,7 +18,7 @@ from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_f
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole
 from pyconsul_agent.structs.methods import Method
@@ -29,8 +28,7 @@ READ, WRITE = by_servers("acl:read"), by_servers("acl:write")
 BOTH = by_servers("acl:read, acl:write")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Collection:
+class Collection(Record, kw_only=True):
     """One kind of rows."""
 
     many: str

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.interfaces.http.acl.collections import WRITE
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded, name_in_path
 from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.structs.acl_requests import ACLRequest, ACLSpecificRequest, IndexedACLs

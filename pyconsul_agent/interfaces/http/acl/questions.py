@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.acl.access import VALID, answer, needs
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
@@ -13,6 +11,7 @@ from pyconsul_agent.interfaces.http.params import datacenter_of, meta_headers, r
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import TEXT, HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl_requests import (
     BY_ACCESSOR,

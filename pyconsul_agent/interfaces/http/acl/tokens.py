@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.errors import BootstrapOver, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
 from pyconsul_agent.interfaces.http.acl.collections import BOTH, READ, WRITE, deleting
@@ -12,6 +10,7 @@ from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, tok
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
 from pyconsul_agent.structs.acl_requests import (

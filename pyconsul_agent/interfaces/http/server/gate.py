@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import replace
 
 from pyconsul_agent.acl.access import Access, enforce, is_allowed
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -14,6 +13,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, secret_of
 from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.record import replace
 
 
 class Gate:

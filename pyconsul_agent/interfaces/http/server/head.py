@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from dataclasses import replace
 
 from pyconsul_agent import patterns
 from pyconsul_agent.agent.plain_reads import PlainRead
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Target
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.wire.plain_reads import KeptReply
 

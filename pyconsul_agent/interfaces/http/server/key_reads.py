@@ -22,7 +22,7 @@ from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import IndexedDirEntries
@@ -47,8 +47,7 @@ def names_one_key(data: bytes) -> bool:
     return _KEY.match(data) is not None
 
 
-@record
-class _Form:
+class _Form(Record):
     """`found` and `absent` take index, milliseconds of last contact, date, length and body."""
 
     sample: Head

@@ -20,7 +20,7 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire.plain_writes import around_set, set_command
 
@@ -35,16 +35,14 @@ _HEAD = re.compile(
 )
 
 
-@record
-class WritePath:
+class WritePath(Record):
     """A server's fast path, and what makes the handler of PUT for a caller."""
 
     writes: Writes
     handler: Callable[[Caller], Handler]
 
 
-@record
-class _Form:
+class _Form(Record):
     """`answer` is before and after its date."""
 
     sample: Request

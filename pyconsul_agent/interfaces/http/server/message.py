@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import field
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
@@ -12,8 +11,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import bounded
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
-from pyconsul_agent.records import dataclass
-from pyconsul_agent.structs.base import value
+from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.structs.slices import LARGE, rows_in
 from pyconsul_agent.wire.go import gojson
 
@@ -128,8 +126,7 @@ def _bearer(given: str) -> str:
     return words[0] if scheme.lower() == "bearer" and (words := rest.split()) else ""
 
 
-@value
-class Request:
+class Request(Record, eq=False):
     """`path` is percent-decoded and clean; `headers` has lower-case names; `remote` is the client's ip."""
 
     method: str
@@ -158,8 +155,7 @@ class Request:
         return self.who.authorizer
 
 
-@dataclass(slots=True)
-class Response:
+class Response(MutableRecord):
     """What goes back. With `stream`, the body is what it yields and `body` is ignored."""
 
     status: int = 200

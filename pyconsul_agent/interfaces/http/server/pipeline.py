@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from dataclasses import field
 from urllib.parse import quote
 
 from pyconsul_agent.acl.access import enforce
@@ -44,7 +43,7 @@ from pyconsul_agent.interfaces.http.server.message import (
 )
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
-from pyconsul_agent.structs.base import fill, record, value
+from pyconsul_agent.record import Record, field, fill
 from pyconsul_agent.version import REFERENCE, Presented
 
 READING = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -64,8 +63,7 @@ Observe = Callable[[str, str, int, float], None]
 """observe(pattern of the route, method, status, seconds)"""
 
 
-@record
-class Rules:
+class Rules(Record):
     """The agent's `http_config` and the like."""
 
     response_headers: Mapping[str, str] = field(default_factory=dict)
@@ -77,8 +75,7 @@ class Rules:
     presented: Presented = REFERENCE
 
 
-@value
-class Target:
+class Target(Record, eq=False):
     """A request line's target, taken apart: `route` is None where nothing is registered."""
 
     path: str

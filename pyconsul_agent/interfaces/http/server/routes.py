@@ -11,7 +11,7 @@ from typing import Protocol
 
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -21,8 +21,7 @@ def by_servers(permission: str) -> Access:
     return Access(permission, looks_at_token=False)
 
 
-@record
-class Route:
+class Route(Record):
     """One endpoint. `access` says what is asked of its callers, so none exists without an answer to that question.
 
     `body_bytes_max` bounds the request's body (None: streamed by the handler).

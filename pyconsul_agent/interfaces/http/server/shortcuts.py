@@ -17,11 +17,10 @@ from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePat
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 
-@record
-class ShortcutParts:
+class ShortcutParts(Record):
     """What a node offers them. `handlers` are for `ForwardedReads`; a client agent has no `writes`."""
 
     reads: Reads

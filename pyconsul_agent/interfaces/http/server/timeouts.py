@@ -6,13 +6,12 @@ import asyncio
 from abc import ABC, abstractmethod
 
 from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.structs.base import record
+from pyconsul_agent.record import Record
 
 NEVER = float("inf")
 
 
-@record
-class Timeouts:
+class Timeouts(Record):
     """None of them limits a handler, so a blocking query waits as long as it asks to."""
 
     head_s: float = 10.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from dataclasses import replace
 
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.templates import TEMPLATES, node_identity, render, service_identity
+from pyconsul_agent.record import replace
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

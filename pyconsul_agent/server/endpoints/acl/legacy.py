@@ -6,7 +6,6 @@ Such a token gets an accessor from the leader afterwards (`server.leader.acl`), 
 from __future__ import annotations
 
 import hashlib
-from dataclasses import replace
 
 from pyconsul_agent.acl.authorizer import merged
 from pyconsul_agent.acl.filters import HIDDEN
@@ -16,6 +15,7 @@ from pyconsul_agent.acl.resolved import ANONYMOUS, ROOT_SECRETS
 from pyconsul_agent.acl.review import review
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.resolver import texts_of
 from pyconsul_agent.server.endpoints.acl.shared import ACLFamily
 from pyconsul_agent.server.endpoints.family import queries, serves

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import replace
 
 from pyconsul_agent import patterns
 from pyconsul_agent.acl.logins.identity import bound, check_rule
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import NetError, PermissionDenied, RPCError, TokenNotFound
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.validators import Validators, checked_type
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily, ACLParts
 from pyconsul_agent.server.endpoints.acl.tokens import LIFETIME_MIN, Tokens

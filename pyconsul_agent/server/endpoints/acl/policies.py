@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.acl.identities import POLICY_NAME
 from pyconsul_agent.acl.review import review
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily
 from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pyconsul_agent.acl.identities import ROLE_NAME, node_identities, service_identities, templated_policies
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily, linked
 from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose

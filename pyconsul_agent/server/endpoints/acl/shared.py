@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, TokenNotFound
-from pyconsul_agent.records import dataclass
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily
 from pyconsul_agent.server.seams import Proposer, Remote
@@ -27,8 +26,7 @@ LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink
 NAME_CHARACTERS = "Only alphanumeric characters, '-' and '_' are allowed"
 
 
-@dataclass(frozen=True, slots=True)
-class Place:
+class Place(Record):
     """Where a server stands among the datacenters."""
 
     datacenter: str
@@ -54,8 +52,7 @@ class Place:
             raise RPCError(text)
 
 
-@dataclass(frozen=True, slots=True)
-class ACLParts:
+class ACLParts(Record):
     """What the families of ACL endpoints share."""
 
     store: Store

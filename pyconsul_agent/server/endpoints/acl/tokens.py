@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import replace
 from functools import partial
 
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -13,6 +12,7 @@ from pyconsul_agent.acl.policies import expires_ns
 from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import ACLS_OFF, ANONYMOUS, ResolvedToken, TokenResolver
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.endpoints.acl.expanded import expanded
 from pyconsul_agent.server.endpoints.acl.shared import ACLFamily, ACLParts, linked
