@@ -27,7 +27,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.heavy
 
 PIP = ("-m", "pip", "-q", "--disable-pip-version-check", "--retries", "10")
-PROGRAMS = ("python.md", "python-client.md", "recipes/from-py-consul.md")
+PROGRAMS = ("guides/embedded-agents.md", "guides/python-client.md", "guides/from-py-consul.md")
 SETTINGS = """[pytest]
 asyncio_mode = auto
 asyncio_default_fixture_loop_scope = function
@@ -114,7 +114,7 @@ def project(folder: Path, python: Path, clone: Path, applications: Sequence[str]
             (folder / "programs" / f"{Path(page).stem}_{number}.py").write_text(code)
     (folder / "pytest.ini").write_text(SETTINGS)
     (folder / "test_programs.py").write_text(RUNNER)
-    (folder / "test_pytest_page.py").write_text("\n".join(examples(clone / "docs" / "pytest.md")))
+    (folder / "test_pytest_page.py").write_text("\n".join(examples(clone / "docs/guides/pytest.md")))
     for name in applications:
         shutil.copytree(clone / "examples" / name, folder / name)
     must([python.with_name("consul"), "version"], folder)

@@ -24,7 +24,13 @@ from typing import Any
 from tests.support.network import online
 from tests.support.processes import ROOT
 
-PAGES = ("README.md", "docs/learn/python.md", "docs/learn/tutorial.md", "docs/checks.md", "docs/protocol/dns.md")
+PAGES = (
+    "README.md",
+    "docs/learn/python-tutorial.md",
+    "docs/learn/tutorial.md",
+    "docs/guides/checks.md",
+    "docs/reference/dns.md",
+)
 BLOCK = re.compile(
     r"(?:`(?P<file>[\w./-]+)`:\n\n)?^```(?P<kind>\w+)\n(?P<text>.*?)^```\n(?:\n```text\n(?P<output>.*?)^```$)?",
     re.MULTILINE | re.DOTALL,

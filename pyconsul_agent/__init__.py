@@ -2,8 +2,8 @@
 
     from pyconsul_agent import Agent, Cluster
 
-gives programs and tests a real Consul in their own process: docs/python.md. `Consul` is the client for applications:
-docs/python-client.md.
+gives programs and tests a real Consul in their own process: docs/guides/embedded-agents.md. `Consul` is the client for
+applications: docs/guides/python-client.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fixtures for pytest: a real Consul for each test, or one for all (docs/pytest.md).
+"""Fixtures for pytest: a real Consul for each test, or one for all (docs/guides/pytest.md).
 
 pytest loads this wherever the package is installed, so it imports only its versions until a fixture is used, and its
 hooks have the form that old versions of pytest know too. A project's own fixture of the same name is left alone.

@@ -1,4 +1,4 @@
-"""The ten steps of docs/security.md, taken from the page, on three servers and a client that are in use meanwhile."""
+"""The ten steps of docs/guides/access-control.md, on three servers and a client that are in use meanwhile."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-PAGE = ROOT / "docs" / "security.md"
+PAGE = ROOT / "docs/guides/access-control.md"
 NET = "127.18.1"
 WAIT_S = 90.0
 PAUSE_S = 0.05

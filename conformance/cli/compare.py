@@ -26,7 +26,7 @@ NOTICED = re.compile(
     r"|Gracefully shutting down agent\.\.\.|Graceful exit completed|Exit code: code=\d+|BootstrapExpect is set to 1.*"
     r"|bootstrap = true: do not enable unless necessary|Node name .*))"
 )
-"""Lines that users wait for; the other lines of a log are our own words (docs/compat.md)."""
+"""Lines that users wait for; the other lines of a log are our own words (docs/reference/differences.md)."""
 
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
 """Recorded in the moment in which a member was leaving, or had just been ended."""

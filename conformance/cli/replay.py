@@ -102,7 +102,7 @@ ON_PURPOSE = {
     "old-rpc-addr-flag": "we speak the old RPC",
     "env-rpc-addr-ignored": "we speak the old RPC",
 }
-"""Where we differ on purpose (docs/compat.md)."""
+"""Where we differ on purpose (docs/reference/differences.md)."""
 
 
 def load(folder: Path) -> list[dict[str, Any]]:

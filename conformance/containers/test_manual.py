@@ -22,7 +22,7 @@ from tests.support.waiting import SLOWNESS, until
 
 pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
 
-SECTIONS = {"readme": ("README.md", "In containers"), "manual": ("docs/containers.md", "A cluster")}
+SECTIONS = {"readme": ("README.md", "In containers"), "manual": ("docs/guides/containers.md", "A cluster")}
 SECURED = ("README.md", "A secured cluster")
 SECURED_WITHIN_S = 30
 BLOCK_TIMEOUT_S = 180

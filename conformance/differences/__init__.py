@@ -1,1 +1,1 @@
-"""Finds where our agent differs from Consul, by sending both the same random writes (docs/testing.md)."""
+"""Finds where our agent differs from Consul, by sending both the same random writes (docs/internals/testing.md)."""

@@ -223,14 +223,14 @@ def _stays_in_maintenance(found: Difference, steps: Steps) -> bool:
 NODE_WRITE = r"/v1/(catalog/register|txn) "
 EXCEPTIONS = [
     Documented(
-        "protocol/rpc.md",
+        "internals/rpc.md",
         "so a server of ours has a higher one than a Consul in the same cluster",
         Case(
             r"^index: .* higher$",
         ),
     ),
     Documented(
-        "protocol/acl.md",
+        "internals/acl.md",
         "| Hidden keys, nodes and a node's hidden services | answered as absent ones",
         Case(
             r"^watch: @catalog/node index did not rise$|^index: @?catalog/node(-services)? lower$",
@@ -239,12 +239,12 @@ EXCEPTIONS = [
         Case(r"^status: 200 for 409 |^answer: \.Errors rows$", r"^PUT /v1/txn .*\(token ", _misses_only_gets),
     ),
     Documented(
-        "protocol/acl.md",
+        "internals/acl.md",
         "| `/v1/catalog/node/` | services are judged by name;",
         Case(r"^answer: @catalog/node \.Services\.\*$", holds=_is_judged_by_name),
     ),
     Documented(
-        "protocol/acl.md",
+        "internals/acl.md",
         "| A catalog registration without service and checks | needs `node:write`, even if it changes nothing |",
         Case(
             r"^status: 403 for 200 ",
@@ -252,7 +252,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "compat.md",
+        "reference/differences.md",
         "| Services and checks in a transaction | keep every field",
         Case(
             r"^(state|answer): .*\.(TaggedAddresses|SocketPath|Locality|Connect|Upstreams|Type|Definition"
@@ -262,19 +262,19 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "compat.md",
+        "reference/differences.md",
         "refused too, but status and error may be those of another of the faults, or have other words",
         Case(r"^status: 403 for 500 .*Cannot delete non"),
         Case(r"^text: ", holds=_has_other_words),
         Case(r"^answer: \.Errors rows$", r"\(token ", _names_only_unknown_instances),
     ),
     Documented(
-        "checks.md",
+        "guides/checks.md",
         "`replace-existing-checks` leaves a service in maintenance.",
         Case(r"^state: agent/checks \.\*$", r"\?replace-existing-checks", _stays_in_maintenance),
     ),
     Documented(
-        "versions.md",
+        "reference/versions.md",
         "| Changing `proxy-defaults` | validated by the protocol in `Config`; an equal entry is not written again |",
         Case(
             r"^status: (200 for 500|500 for 200) |^text: |^state: config \.(ModifyIndex|Hash)$"
@@ -284,7 +284,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "versions.md",
+        "reference/versions.md",
         "| A `cas` of a node or check that fails for another cause than its index | aborts the transaction |",
         Case(
             r"^status: 409 for 200 |^answer: \.Errors rows$|^state: ",
@@ -293,7 +293,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "versions.md",
+        "reference/versions.md",
         "| One name in two letter cases: a node's, an instance's ID and its check's `ServiceID`, or a service in the",
         Case(
             r"^(state|answer): .*\.(Node|ModifyIndex)$",
@@ -310,7 +310,7 @@ EXCEPTIONS = [
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
     Documented(
-        "versions.md",
+        "reference/versions.md",
         "| A change of `SocketPath` or `Locality` alone | is stored | is passed over |",
         Case(
             r"^(state|answer): .*\.(SocketPath|Locality)\b",
@@ -319,7 +319,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "versions.md",
+        "reference/versions.md",
         "| Nodes and checks in a snapshot | are restored as they were",
         Case(r"^state: health/state \.Service(Name|Tags)\b", r"PUT /v1/snapshot"),
         Case(
@@ -329,7 +329,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "protocol/mesh.md",
+        "internals/mesh.md",
         "`*` covers these services under every presented version, whatever the order of writes.",
         Case(
             r"^state: catalog/gateway-services "
@@ -342,7 +342,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "protocol/mesh.md",
+        "internals/mesh.md",
         "| `Internal.ServiceTopology` | Only proxies whose own registration says so count as transparent",
         Case(
             r"^answer: internal/ui/service-topology \.(Up|Down)streams( rows|\..*)$",
@@ -357,7 +357,7 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "protocol/mesh.md",
+        "internals/mesh.md",
         "| `match` and `check` of intentions | ignore the source's letter case, and hold for a service with a",
         Case(r"^answer: connect/intentions/match \.\*$", holds=lambda found, _: (found.ours, found.real) == ([], None)),
         Case(

@@ -79,7 +79,7 @@ class Writer(StateWriter):
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def entry(self) -> Request:
-        """Proxies get no timeout from a resolver, which ours also apply to a router's routes (docs/envoy.md)."""
+        """Proxies get no timeout from a resolver, which ours also apply to a router's routes (docs/guides/envoy.md)."""
         step = super().entry()
         if self.family == "envoy" and step.body:
             step.body.pop("RequestTimeout", None)
@@ -172,7 +172,7 @@ class Writer(StateWriter):
 
 
 def _as_of_1_10(step: Request) -> Request:
-    """The step without the additions of docs/versions.md, which 1.10.11 refuses or ignores."""
+    """The step without the additions of docs/reference/versions.md, which 1.10.11 refuses or ignores."""
     is_entry_deletion = step.method == "DELETE" and step.path.startswith("/v1/config/")
     body = _earlier(step.body, LATER_MEMBERS | ({"ExposedPort"} if step.path == "/v1/txn" else set()))
     return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=body)

@@ -2,7 +2,7 @@
 
 The server object is asked, without sockets, over UDP and TCP, with and without recursors, whose replies are mutated as
 well. A recorded malformed message must get the recorded reaction. Any message gets a reply that obeys the rules of
-docs/protocol/dns.md#limits and #sizes, or silence; never an exception, an error in the log, a task left behind, or
+docs/reference/dns.md#limits and #sizes, or silence; never an exception, an error in the log, a task left behind, or
 memory that grows with the number of messages.
 """
 

@@ -195,8 +195,8 @@ OURS: dict[str, tuple[str, ...]] = {
 The web interface has its own headers and says when it is off; a transaction takes the largest value of a key;
 a failed look-up of a token is not remembered as an unknown token, as in 1.16; a rule with two levels is refused,
 as is a subset's filter that cannot be parsed.
-Hidden rows count as absent, also for indexes and refusals; a nameless query takes a permission (docs/protocol/acl.md).
-A changed answer has a higher index and wakes its watchers, also where Consul's sleep (docs/protocol/rpc.md#indexes).
+Hidden rows count as absent, also for indexes and refusals; a nameless query takes a permission (docs/internals/acl.md).
+A changed answer has a higher index and wakes its watchers, also where Consul's sleep (docs/internals/rpc.md#indexes).
 """
 OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/captured-token": ("step 23 ", "step 29 ", "step 30 ", "step 32 ", "indexes: recorded 30 and 33,"),
@@ -208,7 +208,8 @@ OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/tokens": ("indexes: recorded 33 and 33,",),
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 22 and 22,"),
 }
-"""Scenario -> words in the names of steps whose answers are ours by intent. docs/versions.md gives the reasons."""
+"""Scenario -> words in the names of steps whose answers are ours by intent.
+docs/reference/versions.md gives the reasons."""
 
 
 def satisfied(until: dict[str, Any] | None, answer: Answer) -> bool:

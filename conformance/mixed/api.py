@@ -132,7 +132,7 @@ STRETCHED = {
 }
 """Timers that must not run out between two steps of a scenario, and what they are set to here."""
 WOKEN = {"kv/blocking-prefix": "step 15 (r) duration"}
-"""Watchers that a change wakes here, and that sleep at real servers (docs/protocol/rpc.md#indexes)."""
+"""Watchers that a change wakes here, and that sleep at real servers (docs/internals/rpc.md#indexes)."""
 HOP = "rpc error making call: "
 KINDS = ("service-defaults", "proxy-defaults", "service-resolver", "service-router", "service-splitter",
          "ingress-gateway", "terminating-gateway", "service-intentions", "mesh")  # fmt: skip

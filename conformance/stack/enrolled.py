@@ -1,4 +1,4 @@
-"""The cluster that docs/recipes/production.md builds: real agents with `-init`, `-join-token` and their defaults."""
+"""The cluster that docs/guides/production.md builds: real agents with `-init`, `-join-token` and their defaults."""
 
 from __future__ import annotations
 

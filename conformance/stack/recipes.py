@@ -12,13 +12,13 @@ from tests.support.processes import ROOT
 
 
 class Recipe:
-    """docs/recipes/NAME.md. A block of the kind `sh` has commands, and one after "`FILE`:" is that file.
+    """docs/guides/NAME.md. A block of the kind `sh` has commands, and one after "`FILE`:" is that file.
 
     As in a terminal that stays open, a machine keeps its variables, functions and umask from one block to the next.
     """
 
     def __init__(self, name: str) -> None:
-        blocks = list(BLOCK.finditer((ROOT / "docs" / "recipes" / f"{name}.md").read_text()))
+        blocks = list(BLOCK.finditer((ROOT / "docs" / "guides" / f"{name}.md").read_text()))
         self._terminal = f"/run/terminal-{Path(name).name}"
         self._scripts = [block["text"] for block in blocks if block["kind"] == "sh"]
         self._files = {block["file"]: block["text"] for block in blocks if block["file"] and block["kind"] != "sh"}

@@ -1,4 +1,4 @@
-# For Prometheus on a machine with a client agent. docs/recipes/monitoring.md prepares the servers, and fills in the token.
+# For Prometheus on a machine with a client agent. docs/guides/monitoring.md prepares the servers, and fills in the token.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-"""The client of Consul's HTTP API, for any Consul (docs/python-client.md).
+"""The client of Consul's HTTP API, for any Consul (docs/guides/python-client.md).
 
 An operation (`kv`, `health`, ...) builds a `calls.Call`: a request, and how to read its answer. It does no I/O. A
 `caller.Caller` performs calls over one of three transports: `transports.aio`, `transports.blocking`, or an agent of

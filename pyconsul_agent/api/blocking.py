@@ -1,4 +1,4 @@
-"""`sync.Consul`: the client for programs without asyncio, for any Consul (docs/python-client.md)."""
+"""`sync.Consul`: the client for programs without asyncio, for any Consul (docs/guides/python-client.md)."""
 
 from __future__ import annotations
 

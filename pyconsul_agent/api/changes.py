@@ -1,4 +1,4 @@
-"""The journal of changes (docs/history.md). HashiCorp's Consul has none."""
+"""The journal of changes (docs/guides/history.md). HashiCorp's Consul has none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Consul`: the client for applications with asyncio, for any Consul (docs/python-client.md)."""
+"""`Consul`: the client for applications with asyncio, for any Consul (docs/guides/python-client.md)."""
 
 from __future__ import annotations
 

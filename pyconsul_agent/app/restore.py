@@ -1,6 +1,6 @@
 """`-init -restore` in the data directory: that of the new first server, and that of a server that has survived.
 
-Both happen before the agent is made (docs/decisions/0019-backups.md).
+Both happen before the agent is made (docs/internals/decisions/0019-backups.md).
 """
 
 from __future__ import annotations

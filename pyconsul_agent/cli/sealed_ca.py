@@ -1,4 +1,4 @@
-"""Encrypts Connect's CA inside a snapshot archive, and decrypts it (docs/protocol/snapshot.md#the-sealed-ca).
+"""Encrypts Connect's CA inside a snapshot archive, and decrypts it (docs/internals/snapshot.md#the-sealed-ca).
 
 Functions raise OSError, DecodeError for a damaged archive, and ValueError for a wrong key.
 """

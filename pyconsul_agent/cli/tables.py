@@ -1,4 +1,7 @@
-"""The two table layouts of the command line (docs/cli.md): columnize, and tab stops with padding."""
+"""The two table layouts of the command line: columnize, and tab stops with padding.
+
+See docs/reference/command-line-rules.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The order in which a client agent asks the servers it knows (docs/protocol/rpc.md#client-side). Pure.
+"""The order in which a client agent asks the servers it knows (docs/internals/rpc.md#client-side). Pure.
 
 The first server is used until a call to it fails for whatever reason; then it goes to the end. From time to time the
 list is shuffled, so that clients spread over the servers again after failures.

@@ -1,4 +1,6 @@
-"""Whole agents inside another program: `Agent` and `Cluster` of the package's front door (docs/python.md).
+"""Whole agents inside another program: `Agent` and `Cluster` of the package's front door.
+
+See docs/guides/embedded-agents.md.
 
 `instance` is one agent on the running loop; `agent` and `cluster` keep such instances in an event loop of their own, in
 a thread of its own, so that whatever the program does, blocking calls included, the agents go on.

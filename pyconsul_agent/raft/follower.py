@@ -1,4 +1,4 @@
-"""A follower's answer to AppendEntries and InstallSnapshot. Implements docs/protocol/raft.md 4.5 and 4.8.
+"""A follower's answer to AppendEntries and InstallSnapshot. Implements docs/internals/raft.md 4.5 and 4.8.
 
 Ours, beside the reference: the commit index never passes the last entry that this very request vouches for (the
 reference takes the follower's last index, which may be a leftover of another leader).

@@ -1,7 +1,7 @@
 """What gossip still has to carry for serf: intents, queries and user events, and who waits until theirs is sent.
 
 Three queues, since intents go before queries and these before user events when a packet is short of space
-(docs/protocol/gossip.md 8).
+(docs/internals/gossip.md 8).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What Consul makes of serf: the tags by which agents know each other, the names in the WAN pool, who may join.
 
-Pure functions on members. Protocol: docs/protocol/gossip.md, section 14.
+Pure functions on members. Protocol: docs/internals/gossip.md, section 14.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Sits between `swim.Swim` and the driver: answers Swim's questions (it is its Delegate) and takes its notifications
 (`handle`). Everything it wants done comes out of `take()`. Calls nobody, knows no socket, clock, file or key.
-Protocol: docs/protocol/gossip.md, sections 9 to 13.
+Protocol: docs/internals/gossip.md, sections 9 to 13.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""User events: each is delivered once, whatever number of times and ways it arrives (docs/protocol/gossip.md 10).
+"""User events: each is delivered once, whatever number of times and ways it arrives (docs/internals/gossip.md 10).
 
 A ring of the last 512 Lamport times remembers what was seen. The ring also travels in push/pulls, so that a node which
 missed a broadcast gets it there.

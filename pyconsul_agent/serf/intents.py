@@ -1,7 +1,7 @@
 """Coming and going: the join and leave intents that this node sends, believes, passes on and denies.
 
 The rules of what an intent does to the member list are the table's; here is what is said because of them
-(docs/protocol/gossip.md 10).
+(docs/internals/gossip.md 10).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Queries: questions that gossip to all nodes; answers come back directly (docs/protocol/gossip.md 11).
+"""Queries: questions that gossip to all nodes; answers come back directly (docs/internals/gossip.md 11).
 
 Here: telling new from seen, who is meant, what is answered by serf itself and what by the application; and the
 answers to what we ask.

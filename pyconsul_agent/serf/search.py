@@ -1,4 +1,6 @@
-"""Whom an agent looks for, and where: servers that it met before and does not see (docs/reliability.md#one-cluster).
+"""Whom an agent looks for, and where: servers that it met before and does not see.
+
+See docs/internals/reliability.md#one-cluster.
 
 Pure: the driver (runtime/gossip/search.py) dials, asks, and keeps what is remembered.
 """

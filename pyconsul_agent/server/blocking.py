@@ -1,6 +1,6 @@
 """Reads that wait: run a query, and run it again when what it looked at has changed, until its index has passed.
 
-The rules are those of Consul 1.10 (`docs/protocol/rpc.md#blocking-queries`). Nothing here knows what is read.
+The rules are those of Consul 1.10 (`docs/internals/rpc.md#blocking-queries`). Nothing here knows what is read.
 """
 
 from __future__ import annotations

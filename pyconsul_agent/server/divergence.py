@@ -1,4 +1,7 @@
-"""Why servers of this datacenter may come to hold different states, or already do (docs/versions.md#unknown-data)."""
+"""Why servers of this datacenter may come to hold different states, or already do.
+
+See docs/reference/versions.md#unknown-data.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Commands that a server of Consul applies otherwise than ours, by a fault of its own (docs/versions.md#mixed-servers).
+"""Commands that a server of Consul applies otherwise than ours, by a fault of its own.
+
+See docs/reference/versions.md#mixed-servers.
 
 The notes are no part of the state. They end with a restore, which makes all servers equal again.
 """

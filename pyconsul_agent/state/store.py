@@ -1,8 +1,9 @@
 """The replicated data of a server: typed tables, one number per table, transactions.
 
 Pure and synchronous. A transaction changes the tables in place and remembers how to undo; because nothing here awaits,
-no reader can see one half done. The rules of what a command does are in the modules beside this one; `docs/protocol/
-raft.md#state-store-rules` tells them. Nothing here knows a clock: times come in as `now` (monotonic seconds).
+no reader can see one half done. The rules of what a command does are in the modules beside this one;
+docs/internals/raft.md#state-store-rules tells them. Nothing here knows a clock: times come in as `now` (monotonic
+seconds).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Virtual IPs: one address of 240.0.0.0/4 for each service in the mesh (docs/versions.md#virtual-ips).
+"""Virtual IPs: one address of 240.0.0.0/4 for each service in the mesh (docs/reference/versions.md#virtual-ips).
 
 No command carries the address. Each server works it out, so the order of assigning and releasing must be Consul's.
 """

@@ -1,6 +1,6 @@
 """Messages that ride on every packet until each has been sent often enough. Serf has three of these, memberlist one.
 
-Order: fewest transmissions first, then longest, then newest. Protocol: docs/protocol/gossip.md, section 8.
+Order: fewest transmissions first, then longest, then newest. Protocol: docs/internals/gossip.md, section 8.
 """
 
 from __future__ import annotations

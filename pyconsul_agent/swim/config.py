@@ -1,6 +1,6 @@
 """Every number of the failure detector, and the three profiles. Data only.
 
-Source: docs/protocol/gossip.md, section 15 (memberlist 0.3.1; Consul's own values as in Consul 1.10.11).
+Source: docs/internals/gossip.md, section 15 (memberlist 0.3.1; Consul's own values as in Consul 1.10.11).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The driver reads datagrams and streams, takes label and encryption off, feeds them here, performs what `take()` gives in
 that order, and calls `tick` at `next_deadline()`, after the datagrams that wait have been read. After every input the
-layer above must see the effects before the next one. Protocol: docs/protocol/gossip.md, section 7.
+layer above must see the effects before the next one. Protocol: docs/internals/gossip.md, section 7.
 """
 
 from __future__ import annotations

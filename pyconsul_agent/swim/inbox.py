@@ -1,6 +1,6 @@
 """What a burst of datagrams leaves to be handled: newest first, alive messages before all others, both bounded.
 
-After a pause the newest news is worth most: it tells what the older only guessed. Protocol: docs/protocol/gossip.md,
+After a pause the newest news is worth most: it tells what the older only guessed. Protocol: docs/internals/gossip.md,
 section 3.3.
 """
 

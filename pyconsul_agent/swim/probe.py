@@ -3,7 +3,7 @@
 One regular probe runs at a time. It ends with an acknowledgement (also a late one), or at the end of the interval,
 scaled by our own health, with a suspicion. Beside it run the probes of those who did not answer an extra ping
 (`extra_pings`). Also here: answering for others (indirect pings) and the book of awaited answers.
-Protocol: docs/protocol/gossip.md, sections 3.2 and 7.4.
+Protocol: docs/internals/gossip.md, sections 3.2 and 7.4.
 """
 
 from __future__ import annotations

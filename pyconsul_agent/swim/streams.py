@@ -1,6 +1,6 @@
 """The TCP side: the book of streams we opened, and the exchange of everything both sides know (push/pull).
 
-Protocol: docs/protocol/gossip.md, sections 6 and 7.6.
+Protocol: docs/internals/gossip.md, sections 6 and 7.6.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 One message is a type byte and a msgpack map of Go field names in bytewise order (a user message: the type byte and raw
 bytes). This module only knows shapes; wrappers of packets are in `gossip_packet`, of streams in `gossip_stream`, and
-what a message means is known to `swim`. Protocol: docs/protocol/gossip.md, sections 1 to 3.
+what a message means is known to `swim`. Protocol: docs/internals/gossip.md, sections 1 to 3.
 
 >>> encode_message(Ping(sequence_number=1, node="n1")).hex()
 '0082a44e6f6465a26e31a55365714e6f01'

@@ -7,7 +7,7 @@
 | stream | `0a`, length of the block u32 big endian, block; authenticated with it: those 5 bytes and the label |
 
 Version 1 seals the bytes as they are; version 0 pads them to 16 (PKCS#7) first: read, never sent by agents that speak
-protocol 2. Which keys exist is `swim.keyring`'s matter. Protocol: docs/protocol/gossip.md, section 5.
+protocol 2. Which keys exist is `swim.keyring`'s matter. Protocol: docs/internals/gossip.md, section 5.
 """
 
 from __future__ import annotations

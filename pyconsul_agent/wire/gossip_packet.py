@@ -8,7 +8,7 @@
 | compound | `07`, count u8, count x length u16 big endian, parts; never inside a compound |
 
 Every bound is ours: at most one compression and one compound on the way to a message, and 64 KiB of decompressed bytes
-per datagram. Protocol: docs/protocol/gossip.md, sections 1.2 to 1.4.
+per datagram. Protocol: docs/internals/gossip.md, sections 1.2 to 1.4.
 """
 
 from __future__ import annotations

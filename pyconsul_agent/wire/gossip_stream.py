@@ -8,7 +8,7 @@
 
 All of it may be inside compress (9), and that inside encrypt (10). A stream has no length of its own, so the reader
 parses as bytes come: counts are checked before they are used and lists grow only as entries arrive. Protocol:
-docs/protocol/gossip.md, section 6.
+docs/internals/gossip.md, section 6.
 """
 
 from __future__ import annotations

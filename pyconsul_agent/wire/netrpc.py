@@ -1,4 +1,4 @@
-"""net/rpc over msgpack as Consul speaks it on port 8300 (docs/protocol/rpc.md#net-rpc).
+"""net/rpc over msgpack as Consul speaks it on port 8300 (docs/internals/rpc.md#net-rpc).
 
 A call is two msgpack values, header and body; so is its answer. Nothing frames them but msgpack itself, so
 `MessageReader` finds their ends without building them: a body is handed on as the exact bytes that came, and a

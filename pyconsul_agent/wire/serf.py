@@ -1,6 +1,6 @@
 """Serf's messages: what travels inside memberlist's user messages (type 8), and what hides in payloads and node Meta.
 
-Knows bytes only; what a message does to a member is `serf.core`. Layout of a message (docs/protocol/gossip.md 9)::
+Knows bytes only; what a message does to a member is `serf.core`. Layout of a message (docs/internals/gossip.md 9)::
 
     | type u8 | msgpack map, Go field names in byte order |            all but
     | 9       | msgpack map {DestAddr, DestName} | serf message |      relay

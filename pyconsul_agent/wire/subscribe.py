@@ -1,4 +1,4 @@
-"""The messages of `subscribe.StateChangeSubscription/Subscribe` (docs/protocol/rpc.md#grpc-subscribe)."""
+"""The messages of `subscribe.StateChangeSubscription/Subscribe` (docs/internals/rpc.md#grpc-subscribe)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A yamux session without I/O: streams, flow control, keep-alive (docs/protocol/rpc.md#yamux).
+"""A yamux session without I/O: streams, flow control, keep-alive (docs/internals/rpc.md#yamux).
 
 Bytes of the peer go in by `receive`, bytes for the peer come out of `take_output`, what happened comes out of
 `take_events`. The session knows neither sockets nor what the streams carry. A protocol error of the peer never

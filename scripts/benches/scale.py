@@ -1,4 +1,6 @@
-"""Costs at a size and at ten times it, and how soon 5,000 simulated agents see a change (docs/performance.md).
+"""Costs at a size and at ten times it, and how soon 5,000 simulated agents see a change.
+
+See docs/reference/performance.md.
 
 Counts and virtual time are judged; processor time is only shown.
 """

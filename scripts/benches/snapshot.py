@@ -5,7 +5,7 @@
 
 One server of ours on loopback, its data directory on disk. The state comes in as an archive made here, so loading is
 the restore. While something runs, a client asks `/v1/status/leader` all the time: its longest wait is the stall. With
-`--check` the bounds of docs/reliability.md decide the exit code.
+`--check` the bounds of docs/internals/reliability.md decide the exit code.
 """
 
 from __future__ import annotations

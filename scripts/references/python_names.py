@@ -15,9 +15,10 @@ import pyconsul_agent
 from pyconsul_agent import sync
 
 HEAD = """
-Every name that `pyconsul_agent` and `pyconsul_agent.sync` export. Guides: [agents in a program](../python.md), the
-[client](../python-client.md), [pytest](../pytest.md). In `pyconsul_agent`, await the calls that reach Consul; in
-`pyconsul_agent.sync` they block. `**options` are [Options](#options), for reads [ReadOptions](#readoptions).
+Every name that `pyconsul_agent` and `pyconsul_agent.sync` export. Guides: [agents in a
+program](../guides/embedded-agents.md), the [client](../guides/python-client.md), [pytest](../guides/pytest.md). In
+`pyconsul_agent`, await the calls that reach Consul; in `pyconsul_agent.sync` they block. `**options` are
+[Options](#options), for reads [ReadOptions](#readoptions).
 """
 
 

@@ -1,4 +1,4 @@
-"""Many agents wait for one service at three whole servers, in the simulator (docs/performance.md#scale)."""
+"""Many agents wait for one service at three whole servers, in the simulator (docs/reference/performance.md#scale)."""
 
 from __future__ import annotations
 

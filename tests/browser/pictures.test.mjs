@@ -1,4 +1,4 @@
-/** The pictures of docs/ui.md: taken in the full run, and stored where PICTURES says. */
+/** The pictures of docs/guides/ui.md: taken in the full run, and stored where PICTURES says. */
 
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";

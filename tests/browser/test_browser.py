@@ -5,7 +5,7 @@ Each `*.test.mjs` is a test, which node runs. It needs Chromium ($CHROMIUM names
     GREP=WORDS     only node's tests with these words in their names
     DELAYS=SEED    hold back a third of the browser's requests: shows what depends on the order of answers
     TIMES=1        in the long form, judge how long things take: for a quiet machine
-    PICTURES=DIR   `pictures` stores those of docs/ui.md there, after five minutes of changes
+    PICTURES=DIR   `pictures` stores those of docs/guides/ui.md there, after five minutes of changes
 
 `python -m tests.browser.test_browser` starts and fills the agents, with the interface from the sources, until Ctrl-C.
 """

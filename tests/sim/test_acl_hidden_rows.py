@@ -1,4 +1,4 @@
-"""What a token is told does not depend on rows that it may not read, except as docs/security.md says.
+"""What a token is told does not depend on rows that it may not read, except as docs/guides/access-control.md says.
 
 For each seed: random rules, a random state that they allow, and random requests on every read route. Then hidden rows
 come in stages, and after each stage every request must get the status, headers and body that it got before.
@@ -70,7 +70,7 @@ EXCEPTIONS = {
         )
     },
 }  # fmt: skip
-"""Words of docs/security.md -> (stage, route) where a token learns of hidden rows."""
+"""Words of docs/guides/access-control.md -> (stage, route) where a token learns of hidden rows."""
 
 
 def uuid(text):
@@ -325,7 +325,7 @@ def test_hidden_rows_change_no_answer_but_the_documented_ones(seed):
 
 
 def test_the_manual_names_exactly_the_exceptions_that_occur():
-    manual = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/guides/access-control.md").read_text()
     section = manual.partition("### What shows of hidden data")[2].partition("\n## ")[0]
     items = [" ".join(item.split()) for item in section.split("\n* ")[1:]]
     assert [[words for words in EXCEPTIONS if words in item] for item in items] == [[words] for words in EXCEPTIONS]

@@ -1,4 +1,7 @@
-"""Agents that come back at other addresses, as containers do: the rules of docs/reliability.md, "One cluster"."""
+"""Agents that come back at other addresses, as containers do.
+
+The rules are in docs/internals/reliability.md, "One cluster".
+"""
 
 import asyncio
 import itertools

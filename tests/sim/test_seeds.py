@@ -1,4 +1,7 @@
-"""Whole clusters under drawn faults, judged by the checkers. Each run is a function of its seed (docs/testing.md)."""
+"""Whole clusters under drawn faults, judged by the checkers. Each run is a function of its seed.
+
+See docs/internals/testing.md.
+"""
 
 from collections import Counter
 

@@ -1,4 +1,7 @@
-"""The kinds of findings, causes before their effects, and what to do about each (docs/troubleshooting.md#findings)."""
+"""The kinds of findings, causes before their effects, and what to do about each.
+
+See docs/guides/troubleshooting.md#findings.
+"""
 
 from __future__ import annotations
 

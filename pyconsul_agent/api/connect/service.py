@@ -1,4 +1,4 @@
-"""`ServiceTLS`: what `Consul.tls` gives an application (docs/python-client.md)."""
+"""`ServiceTLS`: what `Consul.tls` gives an application (docs/guides/python-client.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`migrate check`: what of a Consul cluster would stop working after the move (docs/recipes/from-consul.md)."""
+"""`migrate check`: what of a Consul cluster would stop working after the move (docs/guides/from-consul.md)."""
 
 from __future__ import annotations
 

@@ -67,7 +67,9 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     installed = Path(context.text("installed")) if context.text("installed") else None
     context.say(_renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date()))
     if ends == authority_ends:
-        context.say("That is when their authority ends: replace it before (docs/tls.md#replacing-the-authority).")
+        context.say(
+            "That is when their authority ends: replace it before (docs/guides/tls.md#replacing-the-authority)."
+        )
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Peerings, their trust bundles and their secrets (docs/protocol/raft.md#peerings-and-resources).
+"""Peerings, their trust bundles and their secrets (docs/internals/raft.md#peerings-and-resources).
 
 Consul checks these commands when it applies them, so the log also holds some that change nothing. Those raise RPCError.
 """

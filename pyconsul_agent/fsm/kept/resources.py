@@ -1,4 +1,4 @@
-"""Consul's generic resources, each written by compare-and-set (docs/protocol/raft.md#peerings-and-resources)."""
+"""Consul's generic resources, each written by compare-and-set (docs/internals/raft.md#peerings-and-resources)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A machine's side of enrollment (docs/decisions/0018-enrollment.md)."""
+"""A machine's side of enrollment (docs/internals/decisions/0018-enrollment.md)."""

@@ -1,7 +1,7 @@
 """The beginning of a connection to the server port (8300): the first byte, TLS if it asks for it, and who may go on.
 
 `dial` is the other end. What comes out is a protocol and the streams on which it is spoken; the rules are those of
-docs/protocol/rpc.md#connection-types.
+docs/internals/rpc.md#connection-types.
 """
 
 from __future__ import annotations

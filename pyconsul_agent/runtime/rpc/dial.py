@@ -1,6 +1,6 @@
 """The way to the server port (8300) of others: every connection is dialed here, and its first byte written.
 
-`runtime.rpc.server` is the other end (docs/protocol/rpc.md#connection-types).
+`runtime.rpc.server` is the other end (docs/internals/rpc.md#connection-types).
 """
 
 from __future__ import annotations

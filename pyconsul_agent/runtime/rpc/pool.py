@@ -1,4 +1,4 @@
-"""Calls to servers: one yamux session per server, one request in flight per stream (docs/protocol/rpc.md#pooling).
+"""Calls to servers: one yamux session per server, one request in flight per stream (docs/internals/rpc.md#pooling).
 
 The pool does what it is told with the server it is given; which server to ask, and whether to ask again, is decided
 by `client.router` and `server.dispatch`.

@@ -1,4 +1,4 @@
-"""Snapshots between servers and from client agents: one request per connection (docs/protocol/rpc.md, byte 5).
+"""Snapshots between servers and from client agents: one request per connection (docs/internals/rpc.md, byte 5).
 
 The caller sends a SnapshotRequest and, for a restore, the archive, and half-closes; the server answers with a
 SnapshotResponse and, for a save, the archive. Archives pass in pieces: neither side holds one in memory.

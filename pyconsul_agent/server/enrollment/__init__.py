@@ -1,1 +1,1 @@
-"""The servers' side of enrollment (docs/decisions/0018-enrollment.md)."""
+"""The servers' side of enrollment (docs/internals/decisions/0018-enrollment.md)."""

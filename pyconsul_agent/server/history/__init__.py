@@ -1,1 +1,1 @@
-"""The journal of changes: what each commit did to keys, nodes, services and checks (docs/history.md)."""
+"""The journal of changes: what each commit did to keys, nodes, services and checks (docs/guides/history.md)."""

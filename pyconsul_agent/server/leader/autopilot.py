@@ -1,4 +1,4 @@
-"""Autopilot: judges health, promotes stable newcomers, removes dead servers (docs/protocol/raft.md#autopilot).
+"""Autopilot: judges health, promotes stable newcomers, removes dead servers (docs/internals/raft.md#autopilot).
 
 The driver; how it judges is in standing.py.
 """

@@ -1,6 +1,6 @@
 """Federation states: a leader tells its datacenter's mesh gateways to the primary, and brings home what that one knows.
 
-Three duties (docs/protocol/raft.md#leader-duties). `tell` compares the stored state of this datacenter with the mesh
+Three duties (docs/internals/raft.md#leader-duties). `tell` compares the stored state of this datacenter with the mesh
 gateways of its catalog, and has it written in the primary when they differ; so each datacenter has a state as soon as
 it has a leader. `copy` runs in other datacenters than the primary and makes their table equal to its. `prune` runs in
 the primary and deletes the states of datacenters that no server of the WAN is of any more.

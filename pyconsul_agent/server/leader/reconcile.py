@@ -1,4 +1,4 @@
-"""Keeps the catalog in line with gossip, while this server leads (docs/protocol/raft.md#leader-duties).
+"""Keeps the catalog in line with gossip, while this server leads (docs/internals/raft.md#leader-duties).
 
 Alive members get their node and a passing `serfHealth`; failed ones a critical one; those that left or were reaped are
 deregistered. Servers are also taken into, or out of, the raft configuration.

@@ -1,4 +1,6 @@
-"""How autopilot judges servers: who is healthy since when, who has earned a vote, who is dead (protocol/raft.md 9).
+"""How autopilot judges servers: who is healthy since when, who has earned a vote, who is dead.
+
+The rules are in docs/internals/raft.md 9.
 
 Pure: the driver (autopilot.py) brings what raft, gossip and the servers themselves say.
 """

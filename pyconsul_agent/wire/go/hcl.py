@@ -1,4 +1,4 @@
-r"""HCL version 1: the language of configuration files and of ACL rules (docs/protocol/hcl.md).
+r"""HCL version 1: the language of configuration files and of ACL rules (docs/internals/hcl.md).
 
 `parse` gives the items in order, `plain` the maps and lists that Go's decoder would make of them: every object is a
 list element, because a repeated block makes the list longer.

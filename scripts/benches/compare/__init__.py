@@ -2,7 +2,7 @@
 
     scripts/bench compare [--rounds 3] [--seconds 0.7] [--keys 10000] [--warm 1]
 
-Needs Debian's packages etcd-server and zookeeper. The method is in docs/performance.md.
+Needs Debian's packages etcd-server and zookeeper. The method is in docs/reference/performance.md.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def main(arguments: list[str]) -> int:
         try:
             stores |= {"etcd": Etcd(next(triples), Path(scratch)), "ZooKeeper": ZooKeeper(next(triples), Path(scratch))}
         except Missing as reason:
-            sys.exit(f"bench: {reason} (Debian packages etcd-server and zookeeper; see docs/performance.md)")
+            sys.exit(f"bench: {reason} (Debian packages etcd-server and zookeeper; see docs/reference/performance.md)")
         try:
             measure_weight(stores, cells)
             measure_rates(stores, cells, options)

@@ -1,7 +1,7 @@
 """A long time in the life of a pool: packets get lost, one member is sick, members die and return, the net is cut.
 
-Proves what `docs/reliability.md` promises of gossip: a healthy member is never `failed`, a dead one is soon, and after
-a cut all agree again. `PoolDay.run` gives a `DayReport`; a promise that is broken is a line in it.
+Proves what `docs/internals/reliability.md` promises of gossip: a healthy member is never `failed`, a dead one is soon,
+and after a cut all agree again. `PoolDay.run` gives a `DayReport`; a promise that is broken is a line in it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """What a large pool costs and how fast it is: how soon all know of a join and of a death, processor time, memory.
 
-Each function gives a small report; the targets are in `docs/reliability.md`, `scripts/bench pool` prints the costs.
+Each function gives a small report; the targets are in `docs/internals/reliability.md`, `scripts/bench pool` prints the
+costs.
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ def test_what_a_peer_tells_is_made_safe_to_show():
 
 
 def test_the_manual_has_every_kind():
-    page = (Path(__file__).parents[3] / "docs" / "troubleshooting.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/troubleshooting.md").read_text()
     assert KINDS.keys() <= set(re.findall(r"`([a-z-]+)`", page))
 
 

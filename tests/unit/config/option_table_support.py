@@ -143,8 +143,8 @@ def configured(*blocks):
 
 
 def effectless():
-    """Patterns of keys that docs/compat.md lists as without effect."""
-    page = (ROOT / "docs/compat.md").read_text()
+    """Patterns of keys that docs/reference/differences.md lists as without effect."""
+    page = (ROOT / "docs/reference/differences.md").read_text()
     section = page.partition("## Keys without effect\n")[2].partition("\n## ")[0]
     rows = [line for line in section.splitlines() if line.startswith("| `")]
     return [pattern for row in rows for pattern in re.findall(r"`([^`]+)`", row.split("|")[1])]

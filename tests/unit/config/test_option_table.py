@@ -1,4 +1,4 @@
-"""The table of options, key by key: each is seen to change something, or docs/compat.md says why it does not.
+"""The table of options, key by key: each is seen to change something, or docs/reference/differences.md says why not.
 
 *Seen* is a difference in what the parts of an agent are constructed with (`parts`), in what an agent holds (`inside`),
 or in what its process does (`process`), between a configuration with the key and one without. For the few keys that
@@ -207,9 +207,9 @@ def test_a_key_has_an_effect_or_the_docs_say_why_not(key):
     without, with_it = configured(needs), configured(needs, nested(key, value_of(key)))
     changed = any(outcome(look, without) != outcome(look, with_it) for look in (parts, process, inside))
     if is_listed(key):
-        assert not changed, f"{key} has an effect: take it out of docs/compat.md, 'Keys without effect'"
+        assert not changed, f"{key} has an effect: take it out of docs/reference/differences.md, 'Keys without effect'"
     else:
-        assert changed, f"{key} changes nothing: give it an effect, or list it in docs/compat.md"
+        assert changed, f"{key} changes nothing: give it an effect, or list it in docs/reference/differences.md"
 
 
 def test_the_docs_list_only_keys_that_there_are():

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
+DOCS = Path(__file__).resolve().parents[3] / "docs" / "guides"
 PROGRAMS = [
     pytest.param(program, id=f"{page}-{number}")
-    for page in ("python", "python-client", "history", "recipes/from-py-consul")
+    for page in ("embedded-agents", "python-client", "history", "from-py-consul")
     for number, program in enumerate(
         re.findall(r"^```python\n(.*?)^```$", (DOCS / f"{page}.md").read_text(), flags=re.MULTILINE | re.DOTALL), 1
     )

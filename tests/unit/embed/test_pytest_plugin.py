@@ -32,7 +32,7 @@ def tests(tmp_path):
 
 
 def test_the_examples_of_the_page(tests):
-    page = (ROOT / "docs" / "pytest.md").read_text()
+    page = (ROOT / "docs/guides/pytest.md").read_text()
     outcome, output = tests("\n".join(re.findall(r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)))
     assert outcome == {"passed": 5}, output
 

@@ -43,7 +43,7 @@ def references():
     """(where, page, anchor or number) of every mention of a page in the code."""
     for source in SOURCES:
         # A mention may be broken over two lines of a docstring or comment.
-        text = re.sub(r"\s*\n\s*(?:# )?", " ", source.read_text()).replace("docs/protocol/ ", "docs/protocol/")
+        text = re.sub(r"\s*\n\s*(?:# )?", " ", source.read_text())
         for match in REFERENCE.finditer(text):
             before = text[max(0, match.start() - 40) : match.start()]
             if re.search(r"https?://\S*$", before):
@@ -55,7 +55,7 @@ def references():
 def test_every_page_and_section_that_the_code_mentions_exists():
     wrong = []
     for where, page, wanted in references():
-        if where == "tests/unit/project/test_docs.py" or page in ("", "protocol/"):
+        if where == "tests/unit/project/test_docs.py":
             continue
         path = DOCS / page
         if path.is_dir():
@@ -69,8 +69,8 @@ def test_every_page_and_section_that_the_code_mentions_exists():
 
 def test_references_are_found_at_all():
     found = {(page, *wanted) for _, page, wanted in references()}
-    assert ("protocol/gossip.md", "7.1", "7.3", "7.7") in found
-    assert ("protocol/rpc.md", "yamux") in found
+    assert ("internals/gossip.md", "7.1", "7.3", "7.7") in found
+    assert ("internals/rpc.md", "yamux") in found
 
 
 def test_every_relative_link_of_the_pages_resolves():

@@ -1,4 +1,4 @@
-"""The layers of docs/architecture.md, enforced: imports go down only, pure packages touch no operating system."""
+"""The layers of docs/internals/architecture.md: imports go down only, pure packages touch no operating system."""
 
 import ast
 import functools

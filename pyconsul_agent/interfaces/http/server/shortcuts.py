@@ -1,7 +1,7 @@
 """Shortcuts of HTTP, behind one hook: requests that are answered without a run of their handler.
 
 Each gives the answer of the general path (`agent.plain_reads`, `agent.plain_writes`) and leaves to it whatever it
-cannot do exactly. `PYCONSUL_SHORTCUTS=0` switches them off (docs/decisions/0016-plain-reads.md).
+cannot do exactly. `PYCONSUL_SHORTCUTS=0` switches them off (docs/internals/decisions/0016-plain-reads.md).
 """
 
 from __future__ import annotations
