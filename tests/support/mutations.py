@@ -225,7 +225,7 @@ MUTANTS = (
     Mutant("autopilot_removes_the_majority", "server/leader/standing.py", "allowed = (voters - 1) // 2", "allowed = voters", "server"),
     # --- watchers -----------------------------------------------------------------------------------------------
     Mutant("cache_gives_up_a_turn_between_look_and_wait", "agent/cache.py", "        deadline = asyncio.get_running_loop().time() + wait_s\n", "        deadline = asyncio.get_running_loop().time() + wait_s\n        await sleep(0)\n        seen = slot.fetches.version\n", "watchers"),
-    Mutant("query_gives_up_a_turn_before_it_registers", "server/blocking.py", "            if basis.watch is not None:\n", "            await asyncio.sleep(0)\n            if basis.watch is not None:\n", "watchers"),
+    Mutant("query_gives_up_a_turn_before_it_registers", "server/blocking.py", "            if basis.watch is not None:\n", "            await asyncio.sleep(0)\n            if basis.watch is not None:\n", "server"),
     Mutant("subscription_clears_its_event_after_sending", "server/subscribe.py", "            await _send_all(reader.take(), send)\n", "            await _send_all(reader.take(), send)\n            await sleep(0)\n            reader.changed.clear()\n", "watchers"),
     Mutant("renamed_instance_leaves_unseen", "state/indexes.py", "    catalog.SERVICES: _instance,\n", "", "watchers"),
     Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied() if", "return 0 if", "watchers"),

@@ -277,6 +277,24 @@ def test_blocking_read_without_a_wait_ends_after_the_configured_default():
     run(scenario())
 
 
+def test_a_write_in_the_turn_after_the_query_wakes_it():
+    async def scenario():
+        bench, loop = Bench(), asyncio.get_running_loop()
+        bench.put(5)
+
+        def query(watch):
+            index, row = kv.get(bench.store, watch, b"k")
+            if index == 5:
+                loop.call_soon(bench.put, 6, b"k", b"new")
+            return IndexedDirEntries(index=index, entries=(row,))
+
+        began = loop.time()
+        reply = await bench.blocking.run(KeyRequest(key=b"k", min_query_index=5, max_query_time=duration(10.0)), query)
+        assert reply.index == 6 and loop.time() - began < 1.0
+
+    run(scenario())
+
+
 class Reply(IndexedDirEntries, weakref=True):
     """Takes weak references, so that a test can see it go."""
 
