@@ -262,7 +262,7 @@ def acl_rows(bench: Bench, path: str) -> Any:
 
 def stub(form: Any, row: Any, **more: Any) -> Any:
     """A row as lists show it: some of its fields."""
-    return form(**{name: getattr(row, name) for name in form.__dataclass_fields__ if hasattr(row, name)}, **more)
+    return form(**{name: getattr(row, name) for name in form.__struct_fields__ if hasattr(row, name)}, **more)
 
 
 def acl_shown(bench: Bench, path: str, recorded: dict[str, Any]) -> None:

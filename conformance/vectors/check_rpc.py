@@ -17,7 +17,7 @@ from conformance.vectors import check_rpc_connections as vectors_rpc_connections
 from conformance.vectors import check_rpc_subscribe as vectors_rpc_subscribe
 from conformance.vectors.case import Case, Mismatch, Skip, holds, load, same
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import is_record
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.wire import netrpc
@@ -241,16 +241,16 @@ def long_text(vector: Vector) -> bytes:
     return bytes.fromhex(vector["prefix_hex"]).ljust(vector["total_bytes"], b"a")
 
 
-def layout(name: str, fields: list[list[str]]) -> None:
+def layout(name: str, schema: list[list[str]]) -> None:
     """A struct has exactly the fields of the schema, under their names, beside those marked as our own."""
     ours = sorted(field.metadata["wire"] for field in fields(struct_of(name)) if not field.metadata.get("own"))
-    same(ours, [field[0] for field in fields], "fields")
+    same(ours, [field[0] for field in schema], "fields")
 
 
-def flattened(owner: str, fields: list[list[str]]) -> None:
+def flattened(owner: str, schema: list[list[str]]) -> None:
     """The fields of a struct that is embedded in another are among the other's."""
     ours = {field.metadata["wire"] for field in fields(struct_of(owner))}
-    holds({field[0] for field in fields} <= ours, f"{owner} has only {sorted(ours)}")
+    holds({field[0] for field in schema} <= ours, f"{owner} has only {sorted(ours)}")
 
 
 def config_primitive(vector: Vector) -> None:
@@ -275,13 +275,13 @@ def encoding_cases(folder: Path) -> Iterator[Case | Skip]:
         else:
             yield Case(f"primitive {vector['name']}", partial(primitive, vector))
     schema = load(folder, "schema")
-    for name, fields in schema["types"].items():
+    for name, members in schema["types"].items():
         if name in FLATTENED:
-            yield Case(f"schema {name}", partial(flattened, FLATTENED[name], fields))
+            yield Case(f"schema {name}", partial(flattened, FLATTENED[name], members))
         elif struct_of(name) is None:
             yield Skip(f"schema {name}", name)
         else:
-            yield Case(f"schema {name}", partial(layout, name, fields))
+            yield Case(f"schema {name}", partial(layout, name, members))
 
 
 # --- yamux, snapshots -----------------------------------------------------------------------------------------

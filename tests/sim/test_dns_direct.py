@@ -10,6 +10,7 @@ import pytest
 from pyconsul_agent.interfaces.dns import direct, lookup, prepared, resolve
 from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.rpc.session import BURST_S
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.telemetry.registry import Series
 from pyconsul_agent.wire import dns, msgpack
@@ -229,7 +230,7 @@ def test_the_streams_of_a_burst_stay_open_for_a_moment_only():
         await asyncio.gather(*(ask(node, question(f"x{number}.node.consul.")) for number in range(100)))
         sessions = node.agent.delegate.reads._pool._sessions.values()
         assert max(len(session._idle) for session in sessions) == 100
-        await asyncio.sleep(3)
+        await asyncio.sleep(2 * BURST_S + 0.1)  # a call that is under way at the end of the first span begins a second
         assert max(len(session._idle) for session in sessions) == 32
 
     example(scenario)

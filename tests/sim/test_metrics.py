@@ -39,9 +39,9 @@ EVERYWHERE = {
 EVERYWHERE |= {f"consul.{name}" for name in EVERYWHERE if name.startswith(("members.", "state."))}
 ELSEWHERE = {
     "runtime.gc_pause_ns", "http.<method>.<path>", "fsm.<command>", "fsm.federation_state.<datacenter>",
-    "agent.tls.cert.expiry", "agent.findings",
+    "agent.tls.cert.expiry", "agent.findings", "backup.age_seconds",
 }  # fmt: skip
-"""Proven by their own tests: the first one below, else test_telemetry_outlets, test_app_certificates, test_findings."""
+"""Proven by their own tests: the first one below, else those of outlets, certificates, findings and backups."""
 
 
 class Measured:

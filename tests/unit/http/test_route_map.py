@@ -7,7 +7,7 @@ from pathlib import Path
 OURS = {"/v1/status/diagnosis", "/v1/changes", "/v1/changes/forget", "/v1/changes/rollback", "/v1/health/external"}
 OURS |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
 OURS |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
-OURS |= {f"/v1/operator/enrollment/{name}" for name in ("machines", "rotation", "tokens")}
+OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
 /v1/session/create PUT
