@@ -1,8 +1,7 @@
-"""Real agents with ACLs: watchers at a client agent miss none of `WATCH_PAIRS` close pairs of changes."""
+"""Real agents with ACLs: watchers at a client agent miss none of many close pairs of changes."""
 
 import http.client
 import json
-import os
 import random
 import threading
 import time
@@ -12,11 +11,9 @@ import pytest
 from tests.support.acl import MANAGEMENT
 from tests.support.addresses import own
 from tests.support.agents import Agent
+from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.process
-
-PAIRS = int(os.environ.get("WATCH_PAIRS", "100"))
 WATCHERS = 10
 TOKEN = {"X-Consul-Token": MANAGEMENT}
 ACLS = (
@@ -24,7 +21,8 @@ ACLS = (
 )
 
 
-def test_ten_watchers_see_the_second_of_two_changes(tmp_path):
+@pytest.mark.parametrize("pairs", [in_ci(100), in_full(2000)])
+def test_ten_watchers_see_the_second_of_two_changes(pairs, tmp_path):
     server = Agent(tmp_path, own("127.0.2.71"), "server", "-server", "-bootstrap", ACLS, "-log-level=info")
     client = Agent(tmp_path, own("127.0.2.72"), "client", f"-retry-join={server.ip}", "-retry-interval=1s", ACLS)
     ports, draw, stopped = [0] * WATCHERS, random.Random(1), threading.Event()
@@ -54,7 +52,7 @@ def test_ten_watchers_see_the_second_of_two_changes(tmp_path):
         wait_for(lambda: client.call("GET", "/v1/health/service/web", None, TOKEN).json(), what="the client agent")
         for watcher in watchers:
             watcher.start()
-        for port in range(3, 2 * PAIRS + 2, 2):
+        for port in range(3, 2 * pairs + 2, 2):
             assert change(port - 1)
             time.sleep(draw.uniform(0, 0.003))
             assert change(port)

@@ -1,7 +1,6 @@
 """Checks of nodes without an agent, on whole agents in virtual time."""
 
 import asyncio
-import os
 from itertools import combinations
 
 import pytest
@@ -15,7 +14,6 @@ from tests.sim.single import register, send
 from tests.support.acl_cluster import rule, simulate
 from tests.support.check_target import TARGET, Target
 
-CHECKS = int(os.environ.get("EXTERNAL_CHECKS", "48"))
 """For the takeover; the long form has 1,000."""
 ON = {"external_checks": {"enabled": True}}
 EXTERNAL = {"external-node": "true"}
@@ -465,7 +463,8 @@ def shared_s(requests):
 
 
 @pytest.mark.parametrize(("victim", "power_loss"), [("follower", False), ("leader", True)])
-def test_the_checks_of_a_killed_agent_run_again_within_30_s_and_by_one_agent(victim, power_loss):
-    idle_s, twice_s = taken_over(CHECKS, victim=victim, power_loss=power_loss)
-    print(f"{CHECKS} checks, the {victim} dies: all ran again after {idle_s:.1f} s, one by two for {twice_s:.1f} s")
+@pytest.mark.parametrize("checks", [48, pytest.param(1000, marks=pytest.mark.long)])
+def test_the_checks_of_a_killed_agent_run_again_within_30_s_and_by_one_agent(checks, victim, power_loss):
+    idle_s, twice_s = taken_over(checks, victim=victim, power_loss=power_loss)
+    print(f"{checks} checks, the {victim} dies: all ran again after {idle_s:.1f} s, one by two for {twice_s:.1f} s")
     assert idle_s < 30 and twice_s < 5
