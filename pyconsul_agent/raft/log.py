@@ -21,7 +21,11 @@ def size_of(entry: LogEntry) -> int:
 
 
 class Log:
-    """Entries by index. Raises AssertionError for anything that would leave a hole."""
+    """Entries by index. Raises AssertionError for anything that would leave a hole.
+
+    Always `first - 1 <= snapshot_index <= stable <= last` and `first <= offset <= stable + 1`. Without entries,
+    `first == last + 1`, and `last` and `last_term` are the snapshot's. Terms never decrease along the log.
+    """
 
     def __init__(self, config: RaftConfig, initial: InitialState, reader: LogReader) -> None:
         self._config = config
@@ -34,8 +38,9 @@ class Log:
         self.truncate_from: int | None = None
         """Stored entries from here on are to be deleted by the next Ready."""
         self._entries: list[LogEntry] = []
+        """Exactly the entries `offset`..`last`, so all that are not durable yet."""
         self._sizes: list[int] = []
-        """Of each of `_entries`."""
+        """`size_of` each of `_entries`; `_bytes` is their sum."""
         self._bytes = 0
         if initial.last_index and initial.last_index >= self.snapshot_index:
             if initial.first_index > self.snapshot_index + 1:
@@ -46,9 +51,10 @@ class Log:
                 self.compact_to = initial.last_index
             self.first, self.last, self.last_term = self.snapshot_index + 1, self.snapshot_index, self.snapshot_term
         self.stable = self.last
+        """Entries up to here are durable. It grows with `stored` and `reset`, and falls only with a truncation."""
         self.offset = self.last + 1
         self._storing = self.stable
-        """What becomes stable when the Ready under way is stored."""
+        """What becomes stable when the Ready under way is stored: `stable <= _storing <= last`."""
 
     # -- reading ------------------------------------------------------------------------------------------------
     def term(self, index: int) -> int | None:

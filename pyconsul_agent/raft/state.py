@@ -32,48 +32,71 @@ class Sent(MutableRecord):
     """An AppendEntries or InstallSnapshot request in flight."""
 
     previous: int
+    """Index of the entry before those that it carries. Of a snapshot: the snapshot's index."""
     last: int
+    """The peer's log matches ours up to here if it accepts. `last == previous` when no entries are carried."""
     commit: int
+    """The commit index that it tells; 0 for a snapshot."""
     at: float
+    """Send time. An acceptance extends the lease from here, not from its arrival."""
     size: int = 0
+    """Bytes of its entries, by `log.size_of`."""
 
 
 class Peer(MutableRecord):
-    """What a leader knows of another server."""
+    """A leader's replication progress for one other server. It lasts for one term of leadership at most."""
 
     server: Server
     next: int
+    """Index of the next entry to send: `1 <= next <= log.last + 1`. It advances on sending while `pipelining`, else on
+    acceptance. A refusal or failure moves it back, a refusal even to `match` or below."""
     contact: float
-    """When it answered anything (step-down)."""
+    """When it last answered anything, an error included; at first, when it became a peer. The leader steps down when no
+    quorum has answered within `leader_lease_timeout_s`."""
     heartbeat_at: float
+    """When the next regular heartbeat is due."""
     match: int = 0
+    """Highest index up to which it has confirmed that its durable log equals ours; 0 until then. `match <= log.last`,
+    and it never decreases. The commit index follows from the voters' `match`."""
     pipelining: bool = False
+    """False (probing): `appends` holds at most one request. True from an accepted AppendEntries until the next refusal,
+    failure or snapshot: requests leave without waiting, up to the `inflight_*` limits."""
     appends: dict[int, Sent] = field(default_factory=dict)
+    """Sequence -> request in flight. Emptied when one of them is refused or fails, so later replies are ignored."""
     appends_bytes: int = 0
+    """The sum of `size` over `appends`."""
     snapshot_sequence: int = 0
-    """The InstallSnapshot under way, 0 if none."""
+    """Sequence of the InstallSnapshot in flight, 0 if none. If set, `appends` holds only it, and `pipelining` is off.
+    """
     heartbeats: dict[int, float] = field(default_factory=dict)
-    """Sequence -> send time."""
+    """Sequence -> send time of the heartbeats in flight; at most `HEARTBEATS_IN_FLIGHT_MAX`."""
     failures: int = 0
+    """Requests of `appends` that led to a back-off since the last acceptance or sign of life; sets its length."""
     retry_at: float = 0.0
+    """End of the back-off: while probing, neither entries nor a snapshot leave before it."""
     heartbeat_failures: int = 0
+    """Heartbeats lost since the last sign of life. While it is not 0, no extra heartbeat is sent for `verifies`."""
     commit_known: int = 0
-    """Commit index that this server certainly has."""
+    """Highest commit index that it has confirmed. 0 again when it returns after lost heartbeats: it may have restarted.
+    """
     commit_sent: int = 0
-    """Commit index that is on its way."""
+    """Highest commit index sent to it, capped at that request's `last`. A refusal or failure resets it to
+    `commit_known`."""
     commit_at: float | None = None
-    """When to tell the commit index without entries."""
+    """When to send the commit index without entries; None if that is not scheduled."""
     leased_at: float = float("-inf")
-    """Send time of the newest request it accepted as our follower."""
+    """Send time of the newest request that it accepted as our follower. Never decreases; the read lease rests on it."""
     acknowledged: int = 0
-    """Sequence of that request."""
+    """Highest sequence that it accepted as our follower. Never decreases; `verifies` are proven by it."""
     served_at: float = float("-inf")
     """When it was last sent entries or asked for a proof."""
     rests_until: float = 0.0
     """Until when it gets nothing but regular heartbeats; 0 if it is served at once."""
     leaving_index: int = 0
-    """Index of its removal: replicate up to there, once, then forget it. 0: a member."""
+    """0 for a server of the latest configuration. Else the index of its removal: it gets no more heartbeats, and is
+    dropped once it has that entry and was sent its commit, when a request fails, or at `leaving_until`."""
     leaving_until: float = 0.0
+    """Has a meaning only while `leaving_index` is set."""
 
 
 class Ticket(MutableRecord):
@@ -88,6 +111,7 @@ class PreVote(MutableRecord):
     """A round of pre-votes for the term after ours. Nothing of it is durable."""
 
     granted: set[str]
+    """IDs of those who would vote for us, our own included."""
     requests: dict[int, str]
     """Sequence -> voter's ID, of those whose answers still count."""
 
@@ -97,7 +121,9 @@ class Transfer(MutableRecord):
 
     ticket: int
     target: str
+    """ID of the voter that is to lead. The TimeoutNow leaves once its `match` is `log.last`."""
     until: float
+    """When the transfer fails. A change of target does not extend it."""
     sequence: int = 0
     others: list[str] = field(default_factory=list)
     """Who is asked next if the target is leaving."""
@@ -109,98 +135,143 @@ class Installing(MutableRecord):
     effect: InstallSnapshot
     request: InstallSnapshotRequest
     given: bool = False
+    """A Ready has handed `effect` to the driver; the next `advance` tells the outcome."""
 
 
 class State(MutableRecord):
-    """One server's state; `now` arguments are monotonic seconds."""
+    """One server's raft state. Times are monotonic seconds.
+
+    Between any two inputs, `log.snapshot_index <= handed <= commit_index <= log.last` and `handed <= log.stable`.
+    """
 
     config: RaftConfig
     me: Server
     rng: random.Random
     log: Log
-    # durable
+    # term, vote, and what storage holds or is being given
     term: int = 0
+    """The current term. It never decreases, and `term >= log.last_term`."""
     vote_term: int = 0
+    """The term of our last vote: `vote_term <= term`. We vote for at most one candidate in a term."""
     voted_for: bytes = b""
+    """That candidate's address; empty before the first vote. It binds us only while `vote_term == term`."""
     voted_id: str | None = None
-    """ID of whom we voted for in this life; None: unknown. Its address alone may be another's by now."""
+    """That candidate's ID, since its address may be another's by now. Not stored: it is None after a restart, and then
+    even the same candidate is refused for the rest of `vote_term`."""
     hard_dirty: bool = False
+    """Term or vote have changed since a Ready last took them."""
     hard_storing: bool = False
+    """The Ready under way stores term and vote; implies `storing`. While this or `hard_dirty` is set, every new message
+    goes to `after`."""
     storing: bool = False
-    """A Ready with must_sync is under way."""
+    """A Ready with `must_sync` awaits its `advance`. There is at most one at a time."""
     snapshot: SnapshotMeta | None = None
+    """The newest stored snapshot. Its index is `log.snapshot_index`."""
     configurations: list[tuple[int, Configuration]] = field(default_factory=list)
-    """The newest committed one, then the uncommitted ones, in order."""
-    # everybody
+    """(index, configuration) by ascending index. Only the first can be at or below `commit_index`; the last is in
+    effect. Empty until a bootstrap or a leader brings one."""
+    # every role
     role: Role = Role.FOLLOWER
     stopped: bool = False
+    """Set by `Raft.stop` and never cleared; the role stays follower."""
     leader_address: str = ""
+    """The leader of `term`, our own address while we lead; empty if none is known."""
     leader_id: str = ""
+    """Its ID. May be empty although the address is known: raft 1.3 sends none, and `latest` may lack the address."""
     last_contact: float | None = None
-    """When the leader was heard last, for those who ask."""
+    """When we last accepted a leader's request, granted a vote or ceased to lead. Only reported; no rule reads it."""
     trusted_contact: float | None = None
-    """The same for the rules: None again after evidence of the leader's death."""
+    """The same time for the election rules, which reset it to None when they give up on the leader early."""
     bound_until: float = float("-inf")
     """Until then a leader's read lease may rest on our promise: no vote for others, no evidence against it."""
     commit_index: int = 0
+    """Highest index known to be committed. Not stored: it starts at the snapshot's index, and decreases only when a
+    restore is reverted. It includes an `unproven` snapshot, so peers are told `committed` instead."""
     caught_up_at: int = 0
     """The first commit index since the start that was known to be the cluster's; 0 until then."""
     handed: int = 0
-    """Highest index that went out in `committed`."""
+    """Highest index that the state machine was given, in `Ready.committed` or as a snapshot."""
     timer_at: float = 0.0
+    """When the election timer fires. A leader ignores it."""
     forget_at: float | None = None
+    """When to forget a leader whose process is known to be gone; never before `bound_until`. None without such
+    evidence."""
     no_peers_told: bool = False
+    """The event `raft_no_peers` was emitted, and no configuration entry was appended since."""
     quick_tries: int = 0
+    """Campaigns left that are repeated after `election.QUICK_DELAY_S` instead of an election timeout. Set to 0 when a
+    leader is heard or we become one."""
     lacked: int = 0
     """Index of the latest configuration when a candidate last turned out not to have it."""
     leaving: bool = False
+    """Set by `Raft.leave` and never cleared: we decline transfers, and let others stand first."""
     deferred: bool = False
     """Being about to leave, we have let the others stand first since a leader was last heard."""
     installing: Installing | None = None
+    """While it is set, we refuse entries and further snapshots, and do not stand for election."""
     # candidate
     pre_vote: PreVote | None = None
     """The latest round, until a leader is heard, a vote is given or the term changes. `role` stays what it was."""
     votes: set[str] = field(default_factory=set)
+    """IDs of those who voted for us in `term`; our own only once it is durable. Empty unless we are a candidate."""
     vote_requests: dict[int, str] = field(default_factory=dict)
     """Sequence -> voter's ID, of this election only."""
     refusals: dict[str, Refusal] = field(default_factory=dict)
     """Voter's ID -> its last refusal since a leader was known; to explain, no rule looks at it."""
     from_transfer: bool = False
+    """This campaign began with a TimeoutNow: it has no pre-vote, and voters grant it although they have a leader."""
     # leader
     term_start: int = 0
+    """Index of the Noop that began our leadership. Replicas are counted towards a commit only from there on, and reads
+    are proven and membership changes begun only once `commit_index >= term_start`."""
     busy_at: float = float("-inf")
     """When several entries or proofs last waited for a quorum together."""
     released: int = 0
-    """Highest index that may go to peers. Entries behind it wait to form the next group."""
+    """Highest index that may go to peers: `released <= log.last` while we lead. Later entries form the next group."""
     peers: dict[str, Peer] = field(default_factory=dict)
+    """By ID: every other server of `latest`, and removed ones with a `leaving_index`. Empty unless we lead."""
     tickets: deque[Ticket] = field(default_factory=deque)
+    """Callers waiting for their entries, by ascending index, all above `handed`. When leadership ends, those at or
+    below `commit_index` stay and the others fail."""
     tickets_bytes: int = 0
+    """The sum of `size` over `tickets`."""
     changes: deque[tuple[int, Change, float]] = field(default_factory=deque)
-    """(ticket, change, until when it may wait for answers of those who would remain)."""
+    """Membership changes that are not in the log yet, oldest first; at most `CHANGES_QUEUED_MAX`, none unless we lead.
+    Each is (ticket, change, until when it may wait for answers of those who would remain)."""
     verifies: deque[tuple[int, int]] = field(default_factory=deque)
-    """(ticket, highest sequence before it was asked)."""
+    """(ticket, `sequence` when it was asked), oldest first; at most `VERIFIES_MAX`, none unless we lead. One is proven
+    when a quorum has acknowledged a higher sequence."""
     transfer: Transfer | None = None
+    """Only while we lead. While it is set, proposals and membership changes are refused and the lease does not count.
+    """
     lease_void: bool = False
-    """A TimeoutNow of ours is about, so stickiness protects no lease for the rest of this term."""
+    """We have sent a TimeoutNow, which may still win an election at any time: no lease for the rest of this term."""
     restoring: bool = False
+    """We lead and are between `begin_restore` and `restored`: proposals are refused, membership changes wait."""
     unproven: int = 0
-    """Index of a user's restored snapshot that no quorum is known to have: nothing up to there may be taken for
-    committed."""
+    """Index of a user's restored snapshot that no quorum is known to have, 0 if there is none. Nothing up to there may
+    be taken for committed."""
     settle: bool = False
     """The restored snapshot is committed now; storage is to be told."""
     reverting: bool = False
     """A leader without the restored snapshot was elected: we go back to what was before it."""
     revert_given: bool = False
-    # out
+    """A Ready has handed the revert to the driver; implies `reverting`."""
+    # output, and caches
     sequence: int = 0
+    """The number of the last request. It only grows, across terms too, so it orders requests by when they were made."""
     ticket: int = 0
+    """The last ticket given out. Each is answered once."""
     before: list[Outgoing] = field(default_factory=list)
+    """Messages that may leave at once: the next `Ready.before_sync`."""
     after: list[Outgoing] = field(default_factory=list)
+    """Messages that may leave only when all that preceded them is durable."""
     answers: list[Answer] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
-    """Term, configuration, and the end of the lease as last worked out for them."""
+    """Cache of `lease.unrivalled`: a term, a configuration, and a time until which the lease holds for these two."""
     _voting: tuple[Configuration, list[Server]] | None = None
+    """Cache of `voting`; valid while its configuration is the very object `latest`."""
 
     # -- views --------------------------------------------------------------------------------------------------
     @property

@@ -148,7 +148,7 @@ class ServerReads:
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, answered: Answered) -> None:
-        """Answer or pass on a call that came over the network: a `runtime.rpc.plain_calls.ServePlain`."""
+        """Answer or pass on a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
         outcome: bytes | RPCError | None = None
         request = None
         if name in METHODS and len(body) <= CALL_BYTES_MAX and NOT_BLOCKING in body:

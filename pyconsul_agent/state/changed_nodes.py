@@ -23,8 +23,9 @@ class ChangedNodes:
 
     def __init__(self) -> None:
         self.position = 0
-        """How many changes were noted in all."""
+        """How many changes were noted in all: one for each node of each commit. Never decreases."""
         self._latest: deque[bytes] = deque(maxlen=CHANGES_MAX)
+        """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 
     def note(self, touched: Iterable[Touch]) -> None:
         """A commit."""

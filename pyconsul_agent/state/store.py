@@ -64,6 +64,7 @@ class Tombstone(Record):
 
     key: bytes
     index: int
+    """The raft index of the deletion. It keeps the index of a list of keys from falling, until it is reaped."""
 
 
 class OpaqueRecord(Record):
@@ -193,11 +194,17 @@ def is_template(query: PreparedQuery) -> bool:
 
 
 class Tables:
-    """Every table of one state. Their names are those of the index table."""
+    """Every table of one state. Their names are those of the index table.
+
+    Names in keys are folded to lower case unless a table says otherwise, and the parts of a key are joined by NUL.
+    """
 
     def __init__(self) -> None:
         self.index: Table[int] = Table(INDEX_TABLE)
+        """Name of a table, or of a part such as `service.web` -> the raft index of its last change. Blocking queries
+        take their index from here. `state.losses` keeps its notes here too."""
         self.nodes: Table[Node] = Table("nodes", {"id": lambda row: (fold(row.id),) if row.id else ()})
+        """By node name."""
         self.services: Table[ServiceRow] = Table(
             "services",
             {
@@ -206,6 +213,8 @@ class Tables:
                 "connect": connect_names,
             },
         )
+        """By `service_key`: node, service ID. Deleting a node deletes its services, checks, coordinates and sessions.
+        """
         self.checks: Table[HealthCheck] = Table(
             "checks",
             {
@@ -215,12 +224,18 @@ class Tables:
                 "session": lambda row: (fold(row.node),) if row.definition.session_name else (),
             },
         )
+        """By `check_key`: node, check ID. `service_id` is empty for a check of the node itself."""
         self.kvs: Table[DirEntry] = Table("kvs", {"session": lambda row: (row_id(row.session),) if row.session else ()})
+        """By the key's own bytes. `session` is the holder of the lock, or empty. A write that changes nothing keeps the
+        row's `modify_index`."""
         self.tombstones: Table[Tombstone] = Table("tombstones")
+        """By the bytes of the deleted key or prefix. One stays until it is reaped, even if the key is set again."""
         self.sessions: Table[Session] = Table(
             "sessions", {"node": lambda row: (fold(row.node),), "check": session_check_keys}
         )
+        """By `row_id` of the ID. Ending a session releases or deletes its keys, except by `session.remove_row`."""
         self.coordinates: Table[Coordinate] = Table("coordinates")
+        """By node, segment."""
         self.prepared_queries: Table[PreparedQuery] = Table(
             "prepared-queries",
             {
@@ -230,16 +245,21 @@ class Tables:
                 "session": lambda row: (row_id(row.session),) if row.session else (),
             },
         )
+        """By `row_id` of the ID."""
         self.config_entries: Table[ConfigEntry] = Table(
             "config-entries", {"link": linked_services, "intention": legacy_intention_ids, "unserved": unserved_parts}
         )
+        """By kind, name."""
         self.gateway_services: Table[GatewayService] = Table(
             "gateway-services", {"service": lambda row: (fold(row.service.name),)}
         )
+        """By gateway, service, port. Derived from config entries and registrations; not in snapshots."""
         self.mesh_topology: Table[MeshLink] = Table(
             "mesh-topology", {"downstream": lambda row: (fold(row.downstream),)}
         )
+        """By upstream, downstream. Derived too, and not in snapshots."""
         self.intentions: Table[Intention] = Table("connect-intentions", {"names": lambda row: (intention_names(row),)})
+        """By `row_id` of the ID. Only the form of before 1.9; later intentions are config entries."""
         self.acl_tokens: Table[ACLToken] = Table(
             "acl-tokens",
             {
@@ -249,6 +269,8 @@ class Tables:
                 "old": lambda row: () if row.accessor_id else (b"",),
             },
         )
+        """By the secret's own bytes. Policies, roles and binding rules are by `row_id` of their ID, auth methods by
+        name."""
         self.acl_policies: Table[ACLPolicy] = Table("acl-policies", {"name": lambda row: (fold(row.name),)})
         self.acl_roles: Table[ACLRole] = Table("acl-roles", {"name": lambda row: (fold(row.name),)})
         self.acl_binding_rules: Table[ACLBindingRule] = Table(
@@ -256,16 +278,21 @@ class Tables:
         )
         self.acl_auth_methods: Table[ACLAuthMethod] = Table("acl-auth-methods")
         self.ca_roots: Table[CARoot] = Table("connect-ca-roots")
+        """By the ID's own bytes, as is `ca_provider`."""
         self.ca_config: Table[CAConfiguration] = Table("connect-ca-config")
+        """At most one row, under `SINGLETON`; so is `autopilot`."""
         self.ca_provider: Table[CAConsulProviderState] = Table("connect-ca-builtin")
         self.autopilot: Table[AutopilotConfig] = Table("autopilot-config")
         self.system_metadata: Table[SystemMetadataEntry] = Table("system-metadata")
         self.federation_states: Table[FederationState] = Table("federation-states")
         self.virtual_ips: Table[ServiceVirtualIP] = Table("service-virtual-ips")
+        """By peer, service; the peer is empty for local services."""
         self.free_virtual_ips: Table[FreeVirtualIP] = Table("free-virtual-ips")
+        """At most two rows: the counter, and the address that was released last."""
         self.opaque: Table[OpaqueRecord] = Table(
             "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (raw(row.what),)}
         )
+        """Records that are kept only to be written into snapshots again."""
 
     def all(self) -> list[Table[Any]]:
         """Every table, the index table first."""
@@ -277,7 +304,9 @@ class LockDelays:
 
     def __init__(self) -> None:
         self._until: dict[bytes, float] = {}
+        """Key -> monotonic end of its delay. Ended entries may linger, and mean the same as none."""
         self._sweep_at = _SWEEP_AT
+        """The size at which ended entries are dropped: twice what the last sweep left, at least `_SWEEP_AT`."""
 
     def __len__(self) -> int:
         return len(self._until)
@@ -311,6 +340,7 @@ class Image(Record):
     """A frozen copy of all rows, cheap to take; may be written out by another thread."""
 
     rows: dict[str, dict[bytes, Any]] = field(default_factory=dict)
+    """Table name -> key -> row. The dicts are copies; the rows are shared with the store, and immutable."""
     order: dict[str, list[bytes]] = field(default_factory=dict)
     """Keys of each table, sorted. To sort a large one anew would stop every other thread for tens of milliseconds."""
 
@@ -328,18 +358,24 @@ class Store:
 
     def __init__(self) -> None:
         self.tables = Tables()
+        """The replicated part; all other fields are local to this server. Once the store is in use, only a `Txn`,
+        `commit_key` and `restore` change it."""
         self.watchers = WatchRegistry()
         self.changed_nodes = ChangedNodes()
         self.lock_delays = LockDelays()
         self.recorder: Recorder | None = None
+        """Hears of every commit that wrote a row, before the watchers do; not of a restore."""
         self.generation = 0
-        """Counts restores."""
+        """Counts restores. A table or a position in `changed_nodes` taken under another generation is out of date."""
         self.on_replaced: Callable[[], None] | None = None
         """Hears of a restore that takes the place of some state, as that of a server's start does not."""
         self.splits: dict[str, int] = {}
-        """What Consul's servers have applied otherwise since the last restore, by `state.splits`."""
+        """A way in which Consul's servers apply a command otherwise (`state.splits`) -> the first index at which that
+        happened since the last restore."""
         self._versions = {KV: 0, CATALOG: 0}
+        """See `version`. Both only grow, and a restore raises both."""
         self._open = False
+        """True from `begin` until that transaction commits or aborts. The tables hold uncommitted rows only then."""
 
     def version(self, part: str) -> int:
         """A number that grows with every change that a read of `part` could see.
@@ -433,7 +469,9 @@ class Txn:
         self.store = store
         self.tables = store.tables
         self.index = index
+        """The raft index of the command: the `modify_index` of the rows that it changes."""
         self.now = now
+        """This server's monotonic time. It differs between servers, so it must never reach a row."""
         self.op = self.of = ""
         """What the command says that it does, and to which kind of things: for metrics only."""
         self.met_unknown = False
@@ -441,9 +479,15 @@ class Txn:
         self.splits: tuple[str, ...] = ()
         """How Consul's servers differ if this commits."""
         self._undo: list[Replaced] = []
+        """Every single write in order, with the row that it replaced. Undone backwards, together with `_cleared`, it
+        gives the tables as they were at `begin`."""
         self._touched: set[Touch] = set()
+        """(table, key) of every write; of a deletion in bulk only its first key. Empty exactly if nothing was written.
+        """
         self._cleared: list[Cleared] = []
+        """Deletions in bulk, each with the length that `_undo` had then."""
         self._delays: list[tuple[bytes, float]] = []
+        """(key, seconds) of lock delays, at most `LOCK_DELAY_MAX_S` each. They begin only with the commit."""
 
     def __enter__(self) -> Txn:
         return self

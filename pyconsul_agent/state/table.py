@@ -48,10 +48,17 @@ class Table(Generic[RowT]):
     def __init__(self, name: str, indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None) -> None:
         self.name = name
         self.rows: dict[bytes, RowT] = {}
+        """Primary key -> row, never None. Others may read it; only the methods here write it, and may replace the dict.
+        """
         self._order = SortedList()
+        """Exactly the keys of `rows`, sorted."""
         self._functions = dict(indexes or {})
         self._indexes: dict[str, Index] = {index: {} for index in self._functions}
+        """Index name -> index key -> the sorted primary keys of the rows for which the index's function gives that key.
+        No entry is empty."""
         self._frozen: weakref.ref[Table[RowT]] | None = None
+        """The view that `frozen` gave out since the last write. It shares `rows`, `_order` and `_indexes` with this
+        table, so every write first gives it copies (`_detach`)."""
 
     def frozen(self) -> Table[RowT]:
         """The table as it is now, for reading. It is copied only if a write comes while somebody holds the result."""

@@ -30,7 +30,10 @@ class WatchSet(MutableRecord):
     """What one read looked at. Filled by the query functions of this package."""
 
     rows: set[Touch] = field(default_factory=set)
+    """Rows, and keys of secondary indexes. Once there are `WATCHES_PER_READ_MAX`, `row` watches whole tables instead.
+    """
     prefixes: set[Touch] = field(default_factory=set)
+    """(table, key prefix); the empty prefix is the whole table."""
 
     def row(self, table: str, key: bytes) -> None:
         """The read depends on this row, or on its absence."""
@@ -81,12 +84,17 @@ class WatchRegistry:
 
     def __init__(self) -> None:
         self._next = 0
+        """The next token. Tokens are never used again, so their order is that of registration."""
         self._wakes: dict[int, tuple[tuple[Touch, ...], tuple[Touch, ...], Callable[[], None]]] = {}
-        """Rows, prefixes, whom to wake. A tuple takes a fifth of a small set, and nothing is looked up in it."""
+        """Token -> rows, prefixes, whom to wake; at most `WATCHERS_MAX`. An entry stays until `unregister`, also after
+        a wake. A tuple takes a fifth of a small set, and nothing is looked up in it."""
         self._rows: dict[Touch, set[int]] = {}
+        """The inverse of `_wakes`: row -> tokens, as `_prefixes` is for prefixes. Neither holds an empty set."""
         self._prefixes: dict[Touch, set[int]] = {}
         self._lengths: dict[str, dict[int, int]] = {}
+        """Table -> length of a prefix -> how many registered prefixes have it; never 0."""
         self._journals: dict[int, list[Changes]] = {}
+        """For each open `journal`, the commits since it was opened, in order."""
 
     def __len__(self) -> int:
         return len(self._wakes) + len(self._journals)

@@ -27,9 +27,12 @@ class TransmitLimitedQueue:
 
     def __init__(self, retransmit_mult: int) -> None:
         self._mult = retransmit_mult
-        self._entries: SortedDict[_Key, _Entry] = SortedDict()  # (transmits, -length, -id)
+        self._entries: SortedDict[_Key, _Entry] = SortedDict()
+        """In sending order, by (transmissions so far, -length, -id); at most `QUEUE_MAX`."""
         self._by_name: dict[str, _Key] = {}
+        """The present key of each entry that has a name. No two entries share a name."""
         self._finished: list[int] = []
+        """Tickets of the entries that have left the queue since `take_finished`."""
         self._last_id = 0
 
     def __len__(self) -> int:

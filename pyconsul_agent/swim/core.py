@@ -102,12 +102,16 @@ class Swim:
         )
         self._inbox = Inbox()
         self._gossip_at: float | None = None
+        """When the next gossip round is due; None before `start`, as is `_push_pull_at`."""
         self._push_pull_at: float | None = None
-        self._waiting: dict[int, float] = {}  # ticket -> when waiting for its transmissions ends
+        self._waiting: dict[int, float] = {}
+        """Ticket -> when waiting for its transmissions ends. Each leaves with exactly one `BroadcastFinished`."""
         self._last_ticket = 0
         self._lag_counted_at: float | None = None
+        """When our own lag last raised the health score, which it does at most once per probe interval."""
         self._complaints = _Complaints()
         self._look_after_from = 0.0
+        """The earliest time of the next `_look_after`. The two below limit `_remind` and `_ask_for_news` alike."""
         self._remind_from = 0.0
         self._ask_for_news_from = 0.0
 

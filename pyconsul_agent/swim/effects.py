@@ -9,16 +9,23 @@ from pyconsul_agent.wire.gossip import Address, NodeState
 
 
 class Node(Record, kw_only=True):
-    """One node record. `versions` is PMin PMax PCur DMin DMax DCur; `changed_at` is when `state` last changed (s)."""
+    """One member as this node knows it. A change replaces the record in `Membership.nodes`."""
 
     name: str
     address: str
     port: int
     meta: bytes | None = None
+    """Opaque bytes of the layer above (serf's tags); at most `META_BYTES_MAX`."""
     versions: bytes = b""
+    """PMin PMax PCur DMin DMax DCur: the lowest, highest and current version of memberlist and of its delegate."""
     incarnation: int = 0
+    """Orders the news about this member; only the member itself counts it up. An alive message needs a higher number to
+    take effect, a suspect or dead message at least the same. It can fall only when the name moves to another address.
+    """
     state: NodeState = NodeState.DEAD
+    """ALIVE -> SUSPECT, and either -> DEAD or LEFT. Only an alive message leads back, and always to ALIVE."""
     changed_at: float = 0.0
+    """When `state` last changed here, in monotonic seconds."""
 
     @property
     def endpoint(self) -> Address:

@@ -24,8 +24,11 @@ class Introductions:
         self._members = members
         self._sender = sender
         self._incarnation = 0
+        """Our incarnation that is being told, or was told last. A new one starts the count of steps again."""
         self._steps_left = 0
+        """Gossip intervals left for that; from `introduction_steps` down to 0."""
         self._told: set[str] = set()
+        """Names told in this half of the steps. Empty when no step is left."""
 
     def step(self) -> None:
         """One gossip interval has passed: tell a few, of the dead too, since they may be none."""

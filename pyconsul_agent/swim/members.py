@@ -78,17 +78,26 @@ class Membership:
         self._awareness = awareness
         self._emit = emit
         self.nodes: dict[str, Node] = {}
+        """By name; holds our own record from the first `announce` on, and that one is never SUSPECT and never dropped.
+        Dead and left members stay for at least `gossip_to_the_dead_s`. No other name is admitted at `MEMBERS_MAX`."""
         self.ring: list[str] = []
-        """The order of probing; new names go in at a random place."""
+        """The order of probing: each name of `nodes` exactly once. New names go in at a random place."""
         self.suspicions: dict[str, Suspicion] = {}
+        """Has a name exactly while its record is SUSPECT."""
         self.leaving = False
+        """Set by `Swim.leave` and never cleared. From then on we refute nothing."""
         self._incarnation = 0
+        """The highest incarnation that we have used. Never decreases, and stops at `INCARNATION_MAX`."""
         self._moves: dict[str, tuple[Alive, float]] = {}
+        """Name of `nodes` -> the last alive message that was refused for its new address, and when. It is tried again
+        if the old address turns out silent within `MOVE_MEMORY_S`."""
         self._refused: dict[str, float] = {}
+        """Name of `nodes` -> when its host last said that nobody listens. An answer or a new alive record removes it.
+        """
         self.contested: set[str] = set()
-        """Names to be probed soon: their address is claimed by another with the same ID, or a probe proved nothing."""
+        """Names of `nodes` to probe out of turn: another address claims the name, or a probe proved nothing."""
         self.gone: dict[Address, str] = {}
-        """Where those were that are held for dead; a packet from there is a sign of life."""
+        """Endpoint -> name of another member that is DEAD (not LEFT) there. A packet from there is a sign of life."""
 
     # --- views --------------------------------------------------------------------------------------------------
 

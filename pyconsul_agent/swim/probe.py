@@ -39,19 +39,24 @@ FOLLOW_UPS_MAX = 32
 
 
 class _Probe(MutableRecord):
-    """The probe that runs."""
+    """One probe that has not ended."""
 
     node: Node
+    """The target's record when the probe began. A suspicion names this incarnation, so a later refutation beats it."""
     sequence_number: int
     sent_at: float
     ack_by: float
     """Until here an ack gives a round trip time; after it the others are asked."""
     ends_at: float
+    """Without an ack over UDP or TCP by then, the target is suspected, unless `was_deaf`."""
     silent_since: float
     """When the first ping without an answer was sent: this one's, or an extra one before it."""
     asked_others: bool = False
+    """The indirect pings and the TCP ping were sent. That happens once: at `ack_by`, or when our ping bounces."""
     nacks_expected: int = 0
+    """How many of those asked can send a nack. If the probe fails, each missing one counts against our own health."""
     nacks: set[Address] = field(default_factory=set)
+    """Who has sent one: `len(nacks) <= nacks_expected`."""
     tcp_answered: bool = False
     was_deaf: bool = False
     """We stood still meanwhile: silence proves nothing."""
@@ -86,13 +91,19 @@ class Prober:
         self._streams = streams
         self._emit = emit
         self._sequence_number = 0
+        """The last one used, modulo 2**32. Probes, extra pings and relays share it, so an ack belongs to one of them.
+        """
         self._place = 0
+        """The next position in `members.ring`. At the end it returns to 0, and the ring is pruned and shuffled."""
         self._regular: int | None = None
+        """The key in `_probes` of the probe that the interval began, or None. The next one waits until it has ended."""
         self._probes: dict[int, _Probe] = {}
-        """Those that run by sequence number; `_regular` is the one that the interval began."""
+        """Running probes by sequence number: the regular one, and follow-ups of unanswered extra pings."""
         self._extra = ExtraPings(config, members=members, awareness=awareness, ping=self._send_ping)
         self._relays: dict[int, _Relay] = {}
+        """Pings sent for others, by our own sequence number; at most `PENDING_ACKS_MAX`."""
         self._next_at: float | None = None
+        """When the next regular probe is due; None before `start`."""
         self._was_contested = False  # claims to others' names get at most every second probe
 
     def start(self, at: float) -> None:

@@ -10,14 +10,18 @@ class Suspicion:
 
     def __init__(self, suspector: str, needed: int, least_ns: int, most_ns: int, started: float) -> None:
         self._seen = {suspector}
+        """The first suspector and those who confirmed, so `len(_seen) == confirmations + 1`."""
         self._needed = needed
+        """With so many confirmations the suspicion lasts `_least_ns`; further ones are not counted. 0 once hastened."""
         self._least_ns = least_ns
         self._most_ns = most_ns
         self._started = started
+        """The time from which the span counts; `backdate`, `restart` and `postpone` move it."""
         self.confirmations = 0
         self.is_hastened = False
+        """The suspect's host has refused a packet or a connection. Never cleared."""
         self.deadline = 0.0
-        """When the node is to be declared dead (s)."""
+        """When the node is to be declared dead (s): `_started` plus the span for the present confirmations."""
         self._set_deadline()
 
     def _set_deadline(self) -> None:
