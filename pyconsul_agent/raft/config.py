@@ -1,4 +1,7 @@
-"""Knobs of the raft core. Durations in seconds, already scaled by `performance.raft_multiplier` where that applies."""
+"""The settings of the raft core.
+
+Durations in seconds, already scaled by `performance.raft_multiplier` where that applies.
+"""
 
 from __future__ import annotations
 

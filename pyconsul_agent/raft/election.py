@@ -1,4 +1,4 @@
-"""Who leads: timers, pre-votes, candidacy, votes. Implements docs/internals/raft.md 4.2 to 4.4.
+"""Leader election: timers, pre-votes, candidacy, votes. Implements docs/internals/raft.md 4.2 to 4.4.
 
 Ours, beside the reference: votes are refused in a leader's name for one heartbeat timeout only (not until the random
 timer fires), a follower's timer counts from the last contact, a dead leader is forgotten on evidence, a fresh

@@ -1,4 +1,4 @@
-"""Who belongs to the cluster: one change at a time, in effect when appended (docs/internals/raft.md section 5).
+"""Raft membership changes: one at a time, in effect when appended (docs/internals/raft.md section 5).
 
 A change waits in a queue until the leader's own Noop and every earlier configuration are committed (Ongaro's fix to
 single-server changes). Ours: nobody is removed as long as those who would remain, and answer, are no quorum.

@@ -1,4 +1,4 @@
-"""The requests a leader sends, filled from its state."""
+"""Builds the requests that a raft leader sends, from its state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A leader's work towards its followers, and a follower's answer. Implements docs/internals/raft.md 4.5 and 4.6.
+"""Log replication on the leader: heartbeats, entries, the followers' replies, and the commit index.
+
+Implements docs/internals/raft.md 4.5 and 4.6; the follower's side is in `follower`.
 
 Per peer two streams: heartbeats (own requests, never behind entries) and entries. Entries go one request at a time
 until the first success, then many (pipeline) until an error or refusal. Heartbeats leave every 50 to 100 ms at any

@@ -1,4 +1,7 @@
-"""Becoming a follower: what every rule does when it meets a higher term, a leader, or loses its quorum."""
+"""The transition to follower, and the updates of term and known leader.
+
+Every rule uses them when it meets a higher term or a leader, or loses its quorum.
+"""
 
 from __future__ import annotations
 

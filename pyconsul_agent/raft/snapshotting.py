@@ -1,4 +1,4 @@
-"""Cutting the log after a snapshot, and a user's restore (docs/internals/raft.md section 7).
+"""Log compaction after a snapshot, and the restore of a user's snapshot (docs/internals/raft.md section 7).
 
 Receiving a leader's snapshot is in `follower`, sending ours in `replication`.
 

@@ -1,4 +1,4 @@
-"""Everything one raft server knows, and the few primitives that every rule uses to say what is to be done.
+"""The state of one raft server with its invariants, and the primitives by which the rules emit effects.
 
 No rules here. The modules election, replication, lease, transfer, membership and snapshotting work on it.
 """
@@ -66,8 +66,7 @@ class Peer(MutableRecord):
     appends_bytes: int = 0
     """The sum of `size` over `appends`."""
     snapshot_sequence: int = 0
-    """Sequence of the InstallSnapshot in flight, 0 if none. If set, `appends` holds only it, and `pipelining` is off.
-    """
+    """Sequence of the InstallSnapshot in flight, or 0. If set, `appends` holds only it and `pipelining` is off."""
     heartbeats: dict[int, float] = field(default_factory=dict)
     """Sequence -> send time of the heartbeats in flight; at most `HEARTBEATS_IN_FLIGHT_MAX`."""
     failures: int = 0
@@ -77,8 +76,7 @@ class Peer(MutableRecord):
     heartbeat_failures: int = 0
     """Heartbeats lost since the last sign of life. While it is not 0, no extra heartbeat is sent for `verifies`."""
     commit_known: int = 0
-    """Highest commit index that it has confirmed. 0 again when it returns after lost heartbeats: it may have restarted.
-    """
+    """Highest commit index that it has confirmed. 0 again after lost heartbeats, since it may have restarted."""
     commit_sent: int = 0
     """Highest commit index sent to it, capped at that request's `last`. A refusal or failure resets it to
     `commit_known`."""

@@ -1,4 +1,4 @@
-"""Handing leadership over. Implements docs/internals/raft.md section 4.7.
+"""Leadership transfer. Implements docs/internals/raft.md section 4.7.
 
 Choose a target, take no proposals, catch it up, tell it to stand at once (TimeoutNow), wait to be deposed.
 """

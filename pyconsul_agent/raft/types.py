@@ -1,4 +1,4 @@
-"""What goes into the raft core and what comes out of it.
+"""The input and output types of the raft core, and its contract with the driver.
 
 The core (`raft.core.Raft`) is a state machine without clock, disk or network:
 

@@ -1,4 +1,4 @@
-"""Who may be in the pool: the configured networks, the versions, and the rules of the agent above.
+"""Admission to a gossip pool: by the configured networks, the protocol versions, and the agent's rules.
 
 Swim asks before it takes a node or a whole list of nodes for members.
 """

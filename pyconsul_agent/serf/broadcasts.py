@@ -1,4 +1,4 @@
-"""What gossip still has to carry for serf: intents, queries and user events, and who waits until theirs is sent.
+"""Serf's broadcast queues of intents, queries and user events, with tickets for senders that wait.
 
 Three queues, since intents go before queries and these before user events when a packet is short of space
 (docs/internals/gossip.md 8).

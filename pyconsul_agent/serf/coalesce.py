@@ -1,4 +1,4 @@
-"""Gathering events that come in swarms, so that the layer above sees what came of them (docs/internals/gossip.md 10).
+"""Coalesces bursts of events, so that the layer above sees only their outcome (docs/internals/gossip.md 10).
 
 Off in Consul, on in serf's own agent. Events wait until nothing new came for the quiescent period, at most the
 coalescing period. Of member events the last one per member is told, and not the same twice; of user events that allow

@@ -1,4 +1,4 @@
-"""Every number of serf as Consul sets it. Data only; source: docs/internals/gossip.md, section 15."""
+"""Serf's settings, with the values that Consul uses. Data only; source: docs/internals/gossip.md, section 15."""
 
 from __future__ import annotations
 

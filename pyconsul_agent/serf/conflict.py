@@ -1,4 +1,4 @@
-"""Who owns a name that two nodes claim: the pool is asked, the majority decides (docs/internals/gossip.md 10)."""
+"""Resolves a conflict of two nodes over one name, by a majority vote of the pool (docs/internals/gossip.md 10)."""
 
 from __future__ import annotations
 

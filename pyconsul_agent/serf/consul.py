@@ -1,4 +1,4 @@
-"""What Consul makes of serf: the tags by which agents know each other, the names in the WAN pool, who may join.
+"""Consul's conventions on top of serf: the agents' tags, the names in the WAN pool, and the rules for joining.
 
 Pure functions on members. Protocol: docs/internals/gossip.md, section 14.
 """

@@ -1,4 +1,4 @@
-"""Serf as one value: what the members of a pool tell each other, above the bare knowledge of who is alive.
+"""The serf state machine: intents, events and queries on top of SWIM's knowledge of who is alive.
 
 Sits between `swim.Swim` and the driver: answers Swim's questions (it is its Delegate) and takes its notifications
 (`handle`). Everything it wants done comes out of `take()`. Calls nobody, knows no socket, clock, file or key.

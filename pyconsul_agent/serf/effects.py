@@ -1,4 +1,4 @@
-"""What serf asks of its driver, besides the member and user events (`structs.member`) that it tells the agent."""
+"""The effects that serf asks of its driver, besides the member and user events (`structs.member`) for the agent."""
 
 from __future__ import annotations
 

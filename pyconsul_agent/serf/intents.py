@@ -1,4 +1,4 @@
-"""Coming and going: the join and leave intents that this node sends, believes, passes on and denies.
+"""The join and leave intents that this node sends, accepts, passes on and refutes.
 
 The rules of what an intent does to the member list are the table's; here is what is said because of them
 (docs/internals/gossip.md 10).

@@ -1,4 +1,4 @@
-"""What a node does now and then: several rounds, each with its interval."""
+"""The schedule of a serf node's periodic tasks, each with its interval."""
 
 from __future__ import annotations
 

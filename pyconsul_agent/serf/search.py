@@ -1,4 +1,4 @@
-"""Whom an agent looks for, and where: servers that it met before and does not see.
+"""Plans the search for servers that an agent met before and no longer sees.
 
 See docs/internals/reliability.md#one-cluster.
 
@@ -34,7 +34,7 @@ class Round(Record):
 
 
 class Search:
-    """Of one agent in its LAN pool. A client that has a server looks for no other."""
+    """Plans the rounds of one agent's search in its LAN pool. A client that has a server looks for no other."""
 
     def __init__(self, own_id: str, datacenter: str, memory: Memory, now: float, *, is_server: bool) -> None:
         self._own_id = own_id

@@ -1,4 +1,4 @@
-"""What to write into the snapshot file and when, so that a restarted agent finds its peers.
+"""Decides the lines of serf's snapshot file and when they are written, so that a restarted agent finds its peers.
 
 Protocol: docs/internals/gossip.md, section 12. Lines are gathered and handed out at most every half second. Reading is
 `wire.serf_snapshot.replay`; the disk is the driver's.

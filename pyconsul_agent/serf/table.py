@@ -1,4 +1,4 @@
-"""Who is a member and in which state: the rules of serf's member list (docs/internals/gossip.md 10).
+"""Serf's member list, and the rules of a member's status (docs/internals/gossip.md 10).
 
 Two sources meet here: memberlist's word that a node lives or is gone, and the intents that members spread about
 themselves (join, leave). Only an intent that came first makes a departed node `left` instead of `failed`. Knows no

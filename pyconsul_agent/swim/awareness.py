@@ -1,4 +1,4 @@
-"""How well this node itself is (Lifeguard's local health): a sick node probes slower instead of suspecting others."""
+"""Lifeguard's local health score: a node that is unwell probes slower instead of suspecting others."""
 
 from __future__ import annotations
 

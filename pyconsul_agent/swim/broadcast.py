@@ -1,5 +1,6 @@
-"""Messages that ride on every packet until each has been sent often enough. Serf has three of these, memberlist one.
+"""The broadcast queue: messages are piggybacked on packets until each has been sent often enough.
 
+Serf has three such queues, memberlist one.
 Order: fewest transmissions first, then longest, then newest. Protocol: docs/internals/gossip.md, section 8.
 """
 

@@ -1,4 +1,4 @@
-"""Every number of the failure detector, and the three profiles. Data only.
+"""The settings of the failure detector, and their three profiles. Data only.
 
 Source: docs/internals/gossip.md, section 15 (memberlist 0.3.1; Consul's own values as in Consul 1.10.11).
 """

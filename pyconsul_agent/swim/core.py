@@ -1,4 +1,4 @@
-"""The failure detector as one value: inputs with `now`, effects out. No socket, no clock, no serf, no keys.
+"""The SWIM failure detector as a state machine: inputs with `now`, effects out. No socket, no clock, no serf, no keys.
 
 The driver reads datagrams and streams, takes label and encryption off, feeds them here, performs what `take()` gives in
 that order, and calls `tick` at `next_deadline()`, after the datagrams that wait have been read. After every input the

@@ -1,4 +1,7 @@
-"""What the failure detector asks of the layer above while it works. Only questions: what it *tells* is an effect."""
+"""`Delegate`, the protocol by which the failure detector queries the layer above.
+
+Only questions: what it *tells* is an effect.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the failure detector asks of its driver and tells the layer above: plain values, to be done in order."""
+"""The failure detector's node record, and its effects for the driver and the layer above, to be done in order."""
 
 from __future__ import annotations
 

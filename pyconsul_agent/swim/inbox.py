@@ -1,4 +1,4 @@
-"""What a burst of datagrams leaves to be handled: newest first, alive messages before all others, both bounded.
+"""The bounded queues of received gossip messages: newest first, alive messages before all others.
 
 After a pause the newest news is worth most: it tells what the older only guessed. Protocol: docs/internals/gossip.md,
 section 3.3.

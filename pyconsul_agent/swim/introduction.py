@@ -1,4 +1,4 @@
-"""Telling others oneself that one is here: after the start, and after refuting that one is suspect or dead.
+"""Sends this node's alive message directly to members: after the start, and after refuting an accusation.
 
 Gossip leaves out some: in a pool of 30 each rumor misses about one member in a thousand. Mostly the next probe mends
 that, but who holds a member for dead does not probe it, so one that missed a refutation may keep its error for as long
@@ -17,7 +17,7 @@ from pyconsul_agent.wire.gossip import NodeState, encode_message
 
 
 class Introductions:
-    """Those of one member. Remembers only whom it told since its last new incarnation: bounded by steps and nodes."""
+    """Sends one member's introductions. Remembers only whom it told of its present incarnation."""
 
     def __init__(self, config: SwimConfig, *, members: Membership, sender: Sender) -> None:
         self._config = config

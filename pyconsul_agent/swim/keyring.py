@@ -1,4 +1,7 @@
-"""Which gossip keys exist and which one encrypts. Data only: AES is the driver's, the file is the agent's."""
+"""The keyring of gossip encryption: its keys, and the primary one that encrypts.
+
+Data only: AES is the driver's, the file is the agent's.
+"""
 
 from __future__ import annotations
 

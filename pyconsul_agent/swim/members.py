@@ -1,4 +1,4 @@
-"""Who is alive: the node records and the rules by which alive, suspect and dead messages change them.
+"""SWIM's membership: the node records, and the rules by which alive, suspect and dead messages change them.
 
 Inputs are messages with `now`; outputs are broadcasts put in the queue and effects given to `emit`. Knows nothing of
 packets, probing or streams. Protocol: docs/internals/gossip.md, sections 7.1 to 7.3 and 7.7.

@@ -1,4 +1,4 @@
-"""Asking one member after the other whether it is there: directly, through others, and over TCP.
+"""Probes one member after the other for failure: directly, through others, and over TCP.
 
 One regular probe runs at a time. It ends with an acknowledgement (also a late one), or at the end of the interval,
 scaled by our own health, with a suspicion. Beside it run the probes of those who did not answer an extra ping

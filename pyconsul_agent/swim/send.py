@@ -1,4 +1,6 @@
-"""Making datagrams: piggybacked broadcasts, compound, compression, CRC. What leaves here needs only label and keys.
+"""Builds outgoing datagrams: piggybacked broadcasts, compound, compression, CRC.
+
+What leaves here needs only label and keys.
 
 Protocol: docs/internals/gossip.md, sections 1.2, 7.5 and 8.
 """

@@ -1,4 +1,4 @@
-"""The TCP side: the book of streams we opened, and the exchange of everything both sides know (push/pull).
+"""SWIM over TCP: tracks the streams that we opened, and exchanges the full state with a peer (push/pull).
 
 Protocol: docs/internals/gossip.md, sections 6 and 7.6.
 """
