@@ -1,4 +1,4 @@
-"""Commands of ACLs: rows are stored and deleted, several at once; nothing is enforced here."""
+"""Applies the log's ACL commands: stores and deletes rows, several at once; nothing is enforced here."""
 
 from __future__ import annotations
 

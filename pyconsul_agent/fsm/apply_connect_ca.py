@@ -1,4 +1,4 @@
-"""Commands of Connect's certificate authority."""
+"""Applies the log's commands of Connect's certificate authority."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Large commands travel in pieces, one log entry each; here they are put together again.
+"""Reassembles large raft commands that were split into chunks, one log entry each.
 
 The entry's Extensions are a `wire.raft.ChunkInfo`.
 Pieces of an older term are dropped when one of a newer term arrives: their leader is gone and cannot finish them.

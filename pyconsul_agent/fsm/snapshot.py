@@ -1,4 +1,4 @@
-"""The state as a stream of typed records, and back: what raft snapshots and `consul snapshot save` carry.
+"""Writes and reads the state as a stream of typed records: the content of raft snapshots and `snapshot save`.
 
 The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Those
 of cluster peering and resources are only kept (`fsm.kept`). What stands behind which gateway is in no record: it

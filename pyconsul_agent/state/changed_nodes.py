@@ -1,4 +1,4 @@
-"""Which nodes the latest commits changed, so that a view of the catalog need not be read whole again."""
+"""Tracks the nodes that recent commits changed, so that a view of the catalog need not be read whole again."""
 
 from __future__ import annotations
 

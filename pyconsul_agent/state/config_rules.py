@@ -1,4 +1,4 @@
-"""What a config entry must be before it may reach the log: defaults are filled in, nonsense is refused.
+"""Normalizes and validates config entries before they reach the log.
 
 Deterministic, since the state machine calls it again for intentions that were sent one by one. Texts are
 the original's.

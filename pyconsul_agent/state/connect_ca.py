@@ -1,4 +1,4 @@
-"""What the cluster keeps for Connect's certificate authority: roots, configuration, the built-in provider's state.
+"""Reads and writes the rows of Connect's CA: roots, configuration, the built-in provider's state.
 
 Rows only: `server/ca` makes the certificates.
 """

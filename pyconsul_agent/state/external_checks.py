@@ -1,4 +1,4 @@
-"""Who runs the checks of nodes without an agent, as far as the state tells: by the agents' keys and reports."""
+"""Reads the external checks, of nodes without an agent, and their runners from the agents' keys and reports."""
 
 from __future__ import annotations
 

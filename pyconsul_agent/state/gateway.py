@@ -1,4 +1,4 @@
-"""Which services stand behind which gateway, and which services reach which.
+"""Maintains the derived tables of gateways' services and of the mesh's topology.
 
 Both tables follow from config entries and registrations; no command writes them, and snapshots do not carry them.
 

@@ -1,4 +1,4 @@
-"""Indexes that follow from the rows that a command has replaced (docs/internals/rpc.md#indexes).
+"""Raises the blocking-query indexes that a command's replaced rows affect (docs/internals/rpc.md#indexes).
 
 A write raises the indexes of the row that it stores. The rules here raise those of the answers that the former row has
 left, so that every answer that changes gets a higher index. They write only to the index table.

@@ -1,4 +1,4 @@
-"""Intentions: one by one as the API wants them, kept as config entries of their destination.
+"""Reads and writes single intentions, which are stored in the config entry of their destination.
 
 Before 1.9 they had a table of their own; a leader of 1.9 or later moves them and says so in the system metadata. Both
 are here, since either may be in a snapshot or log.

@@ -1,4 +1,6 @@
-"""What service-intentions must be: precedence, order and fields of their sources. Texts are the original's.
+"""Normalizes and validates service-intentions entries: precedence, order and fields of their sources.
+
+Texts are the original's.
 
 `legacy` writes come from the API that names intentions by ID; they must carry an ID and times, the others must not.
 """

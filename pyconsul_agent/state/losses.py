@@ -1,4 +1,4 @@
-"""What the log or a snapshot held that this state lacks.
+"""Records data of the log or of a snapshot that this state has dropped.
 
 The notes are rows of the index table. So they stay with the state through restarts and through snapshots, which every
 version can read, and they end when a complete state replaces it.

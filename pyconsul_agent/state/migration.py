@@ -1,4 +1,4 @@
-"""What in a state of Consul would stop working under our agents, for `migrate check`: the finders of `Unsupported`."""
+"""Finds the features in a Consul's state that are `Unsupported` by our agents, for `migrate check`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An index for each node and its services, so that who watches one node is not answered when another changes.
+"""A blocking-query index for each node and its services, so that its watchers ignore changes of other nodes.
 
 Rows tell when they were written; only deletions need entries in the index table.
 """

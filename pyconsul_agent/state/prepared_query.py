@@ -1,4 +1,4 @@
-"""Rows of prepared queries: what may be stored. Running them is `server.endpoints.prepared_query`."""
+"""Reads, validates and stores prepared queries. Running them is `server.endpoints.prepared_query`."""
 
 from __future__ import annotations
 

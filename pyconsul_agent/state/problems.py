@@ -1,4 +1,4 @@
-"""Complaints about config entries that several kinds share, in the original's words."""
+"""Validation errors that several kinds of config entries share, with Consul's texts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the store tells of each commit to the one who keeps a journal of changes."""
+"""`Recorder`, the protocol by which the store reports each commit to the journal of changes."""
 
 from __future__ import annotations
 

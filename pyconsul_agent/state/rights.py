@@ -1,4 +1,4 @@
-"""The rows that decide what a token allows, for reads whose answers change with the rights of their caller."""
+"""Collects the ACL rows behind a token's rights, for reads whose answers change with the rights of their caller."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What central configuration says of one service's proxy: proxy-defaults, its own defaults, those of its upstreams."""
+"""Resolves a proxy's central configuration: proxy-defaults, its service's defaults, and those of its upstreams."""
 
 from __future__ import annotations
 

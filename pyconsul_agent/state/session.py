@@ -1,4 +1,7 @@
-"""Sessions: locks live as long as they do, and they live as long as their node and checks are well."""
+"""Reads, creates and invalidates sessions.
+
+Locks live as long as their session, and it lives as long as its node and checks are well.
+"""
 
 from __future__ import annotations
 

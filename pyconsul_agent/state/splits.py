@@ -1,4 +1,4 @@
-"""Commands that a server of Consul applies otherwise than ours, by a fault of its own.
+"""Records the commands that a server of Consul applies differently from ours, by a fault of its own.
 
 See docs/reference/versions.md#mixed-servers.
 

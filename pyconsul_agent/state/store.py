@@ -1,4 +1,4 @@
-"""The replicated data of a server: typed tables, one number per table, transactions.
+"""The state store, a server's replicated data: typed tables, an index number for each, and transactions.
 
 Pure and synchronous. A transaction changes the tables in place and remembers how to undo; because nothing here awaits,
 no reader can see one half done. The rules of what a command does are in the modules beside this one;

@@ -1,4 +1,4 @@
-"""Whom a service calls and who calls it: by the upstreams of proxies, and for transparent proxies by intentions."""
+"""Computes a service's upstreams and downstreams: from proxies' upstreams, and for transparent ones from intentions."""
 
 from __future__ import annotations
 

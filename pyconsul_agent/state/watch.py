@@ -1,4 +1,4 @@
-"""Who waits for what: the keys a read looked at, the keys a commit touched, and where the two meet.
+"""Watches for blocking queries: matches the keys that a commit touched with those that sleeping reads looked at.
 
 A watch names a row (present or absent), a key prefix, a key of a secondary index or a whole table. The index table is a
 table like the others, so "the index of service web" is a row. For prefixes the registry tries each *distinct length in

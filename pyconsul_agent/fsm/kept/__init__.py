@@ -2,5 +2,6 @@
 
 See docs/reference/versions.md#unknown-data.
 
-They lie in the table `opaque` as snapshot records. This package is imported when the first one comes.
+They lie in the table `opaque` as snapshot records. This package is imported when the first one comes. Begin with
+`commands`.
 """

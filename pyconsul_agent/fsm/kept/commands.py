@@ -1,4 +1,4 @@
-"""Which module takes a command or a snapshot record, by its type."""
+"""Dispatches the commands and snapshot records of kept rows to their modules, by type."""
 
 from __future__ import annotations
 

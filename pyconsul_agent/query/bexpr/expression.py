@@ -1,4 +1,4 @@
-"""Filter expressions, ready to be asked of rows. Pure.
+"""Compiles filter expressions (`?filter=`) into predicates on rows. Pure.
 
 `compile_filter` parses once and makes one function of the whole, which looks at attributes and nothing else. What an
 expression may cost is bounded: its length, its depth, the number of its comparisons, the size of its regular

@@ -1,4 +1,4 @@
-"""What may be selected of each kind of row: its fields by their names in JSON, and what may be asked of them. Pure.
+"""The fields that filters may select in each kind of row, by their JSON names, and the operators of each. Pure.
 
 The configuration of a type follows from the type, as in Consul: texts may be compared, searched and matched; numbers
 and booleans compared; lists and maps asked for what they hold and whether they are empty; structs only for their
