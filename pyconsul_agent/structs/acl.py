@@ -9,7 +9,7 @@ from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 
 
 class ACL(GoStruct):
-    """Consul's `ACL`."""
+    """A legacy token of before 1.4, which carries its own rules."""
 
     id: str = wire("ID", default="", secret=True)
     name: str = wire("Name", default="")
@@ -20,35 +20,35 @@ class ACL(GoStruct):
 
 
 class ACLTokenPolicyLink(GoStruct):
-    """Consul's `ACLTokenPolicyLink`."""
+    """A token's reference to a policy."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
 
 
 class ACLTokenRoleLink(GoStruct):
-    """Consul's `ACLTokenRoleLink`."""
+    """A token's reference to a role."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
 
 
 class ACLRolePolicyLink(GoStruct):
-    """Consul's `ACLRolePolicyLink`."""
+    """A role's reference to a policy."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
 
 
 class ACLServiceIdentity(GoStruct):
-    """Consul's `ACLServiceIdentity`."""
+    """Grants the rights that a service and its sidecar need, in some datacenters or in all."""
 
     service_name: str = wire("ServiceName", default="")
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None, json_omit=True)
 
 
 class ACLNodeIdentity(GoStruct):
-    """Consul's `ACLNodeIdentity`."""
+    """Grants the rights that a node's agent needs, in one datacenter."""
 
     node_name: str = wire("NodeName", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -74,7 +74,7 @@ class ACLTemplatedPolicy(GoStruct):
 
 
 class ACLToken(GoStruct):
-    """Consul's `ACLToken`."""
+    """A token: callers present its `secret_id`, and `accessor_id` names it without giving its rights."""
 
     accessor_id: str = wire("AccessorID", default="")
     secret_id: str = wire("SecretID", default="")
@@ -97,7 +97,7 @@ class ACLToken(GoStruct):
 
 
 class ACLTokenListStub(GoStruct):
-    """Consul's `ACLTokenListStub`."""
+    """A token as lists show it."""
 
     accessor_id: str = wire("AccessorID", default="")
     secret_id: str = wire("SecretID", default="")
@@ -118,7 +118,7 @@ class ACLTokenListStub(GoStruct):
 
 
 class ACLPolicy(GoStruct):
-    """Consul's `ACLPolicy`."""
+    """A named set of rules, valid in some datacenters or in all."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -132,7 +132,7 @@ class ACLPolicy(GoStruct):
 
 
 class ACLPolicyListStub(GoStruct):
-    """Consul's `ACLPolicyListStub`."""
+    """A policy as lists show it, without its rules."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -144,7 +144,7 @@ class ACLPolicyListStub(GoStruct):
 
 
 class ACLRole(GoStruct):
-    """Consul's `ACLRole`."""
+    """A named bundle of policies and identities that tokens link to."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -159,7 +159,7 @@ class ACLRole(GoStruct):
 
 
 class ACLBindingRule(GoStruct):
-    """Consul's `ACLBindingRule`."""
+    """Gives a role or an identity to those logins of an auth method that its selector matches."""
 
     id: str = wire("ID", default="")
     description: str = wire("Description", default="")
@@ -173,7 +173,7 @@ class ACLBindingRule(GoStruct):
 
 
 class ACLAuthMethod(GoStruct):
-    """Consul's `ACLAuthMethod`."""
+    """An external system whose credentials can be exchanged for tokens."""
 
     name: str = wire("Name", default="")
     type: str = wire("Type", default="")
@@ -187,7 +187,7 @@ class ACLAuthMethod(GoStruct):
 
 
 class ACLAuthMethodListStub(GoStruct):
-    """Consul's `ACLAuthMethodListStub`."""
+    """An auth method as lists show it, without its configuration."""
 
     name: str = wire("Name", default="")
     type: str = wire("Type", default="")

@@ -1,4 +1,4 @@
-"""What is in every cluster with ACLs: the built-in policies and the anonymous token, under their reserved IDs."""
+"""The built-in ACL policies and the anonymous token, under their reserved IDs."""
 
 from __future__ import annotations
 

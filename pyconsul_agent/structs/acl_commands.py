@@ -1,4 +1,4 @@
-"""What the replicated log says of ACLs: sets and deletions of several rows at once. They name no datacenter."""
+"""The ACL commands of the replicated log: sets and deletions of several rows at once. They name no datacenter."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pyconsul_agent.structs.base import GoStruct, wire
 
 
 class ACLTokenBatchSetRequest(GoStruct):
-    """Consul's `ACLTokenBatchSetRequest`."""
+    """Stores tokens."""
 
     tokens: tuple[ACLToken, ...] | None = wire("Tokens", default=None)
     cas: bool = wire("CAS", default=False)
@@ -17,62 +17,62 @@ class ACLTokenBatchSetRequest(GoStruct):
 
 
 class ACLTokenBatchDeleteRequest(GoStruct):
-    """Consul's `ACLTokenBatchDeleteRequest`."""
+    """Deletes tokens by accessor ID."""
 
     token_ids: tuple[str, ...] | None = wire("TokenIDs", default=None)
 
 
 class ACLTokenBootstrapRequest(GoStruct):
-    """Consul's `ACLTokenBootstrapRequest`."""
+    """Stores the first management token; a later one needs the `reset_index` of the last bootstrap."""
 
     token: ACLToken = wire("Token", default=ACLToken())
     reset_index: int = wire("ResetIndex", default=0)
 
 
 class ACLPolicyBatchSetRequest(GoStruct):
-    """Consul's `ACLPolicyBatchSetRequest`."""
+    """Stores policies."""
 
     policies: tuple[ACLPolicy, ...] | None = wire("Policies", default=None)
 
 
 class ACLPolicyBatchDeleteRequest(GoStruct):
-    """Consul's `ACLPolicyBatchDeleteRequest`."""
+    """Deletes policies by ID."""
 
     policy_ids: tuple[str, ...] | None = wire("PolicyIDs", default=None)
 
 
 class ACLRoleBatchSetRequest(GoStruct):
-    """Consul's `ACLRoleBatchSetRequest`."""
+    """Stores roles."""
 
     roles: tuple[ACLRole, ...] | None = wire("Roles", default=None)
     allow_missing_links: bool = wire("AllowMissingLinks", default=False)
 
 
 class ACLRoleBatchDeleteRequest(GoStruct):
-    """Consul's `ACLRoleBatchDeleteRequest`."""
+    """Deletes roles by ID."""
 
     role_ids: tuple[str, ...] | None = wire("RoleIDs", default=None)
 
 
 class ACLBindingRuleBatchSetRequest(GoStruct):
-    """Consul's `ACLBindingRuleBatchSetRequest`."""
+    """Stores binding rules."""
 
     binding_rules: tuple[ACLBindingRule, ...] | None = wire("BindingRules", default=None)
 
 
 class ACLBindingRuleBatchDeleteRequest(GoStruct):
-    """Consul's `ACLBindingRuleBatchDeleteRequest`."""
+    """Deletes binding rules by ID."""
 
     binding_rule_ids: tuple[str, ...] | None = wire("BindingRuleIDs", default=None)
 
 
 class ACLAuthMethodBatchSetRequest(GoStruct):
-    """Consul's `ACLAuthMethodBatchSetRequest`."""
+    """Stores auth methods."""
 
     auth_methods: tuple[ACLAuthMethod, ...] | None = wire("AuthMethods", default=None)
 
 
 class ACLAuthMethodBatchDeleteRequest(GoStruct):
-    """Consul's `ACLAuthMethodBatchDeleteRequest`."""
+    """Deletes auth methods by name."""
 
     auth_method_names: tuple[str, ...] | None = wire("AuthMethodNames", default=None)

@@ -1,4 +1,4 @@
-"""What auth methods are configured with, and what they say of who logs in."""
+"""The configurations of auth methods, and the identity fields that they give a login."""
 
 from __future__ import annotations
 

@@ -21,46 +21,46 @@ from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteReques
 
 
 class ACLAuthMethodDeleteRequest(WriteRequest):
-    """Consul's `ACLAuthMethodDeleteRequest`."""
+    """Arguments of `ACL.AuthMethodDelete`."""
 
     auth_method_name: str = wire("AuthMethodName", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLAuthMethodGetRequest(QueryOptions):
-    """Consul's `ACLAuthMethodGetRequest`."""
+    """Arguments of `ACL.AuthMethodRead`."""
 
     auth_method_name: str = wire("AuthMethodName", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLAuthMethodListRequest(QueryOptions):
-    """Consul's `ACLAuthMethodListRequest`."""
+    """Arguments of `ACL.AuthMethodList`."""
 
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLAuthMethodListResponse(QueryMeta):
-    """Consul's `ACLAuthMethodListResponse`."""
+    """Reply of `ACL.AuthMethodList`."""
 
     auth_methods: tuple[ACLAuthMethodListStub, ...] | None = wire("AuthMethods", default=None)
 
 
 class ACLAuthMethodResponse(QueryMeta):
-    """Consul's `ACLAuthMethodResponse`."""
+    """Reply of `ACL.AuthMethodRead`."""
 
     auth_method: ACLAuthMethod | None = wire("AuthMethod", default=None)
 
 
 class ACLAuthMethodSetRequest(WriteRequest):
-    """Consul's `ACLAuthMethodSetRequest`."""
+    """Arguments of `ACL.AuthMethodSet`."""
 
     auth_method: ACLAuthMethod = wire("AuthMethod", default=ACLAuthMethod())
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLAuthorizationRequest(GoStruct):
-    """Consul's `ACLAuthorizationRequest`."""
+    """One access to be decided: a kind of resource, a name (`segment`) and a level."""
 
     resource: str = wire("Resource", default="")
     segment: str = wire("Segment", default="", json_omit=True)
@@ -68,7 +68,7 @@ class ACLAuthorizationRequest(GoStruct):
 
 
 class ACLAuthorizationResponse(GoStruct):
-    """Consul's `ACLAuthorizationResponse`."""
+    """One access with its decision."""
 
     resource: str = wire("Resource", default="")
     segment: str = wire("Segment", default="", json_omit=True)
@@ -77,40 +77,40 @@ class ACLAuthorizationResponse(GoStruct):
 
 
 class ACLBindingRuleDeleteRequest(WriteRequest):
-    """Consul's `ACLBindingRuleDeleteRequest`."""
+    """Arguments of `ACL.BindingRuleDelete`."""
 
     binding_rule_id: str = wire("BindingRuleID", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLBindingRuleGetRequest(QueryOptions):
-    """Consul's `ACLBindingRuleGetRequest`."""
+    """Arguments of `ACL.BindingRuleRead`."""
 
     binding_rule_id: str = wire("BindingRuleID", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLBindingRuleListRequest(QueryOptions):
-    """Consul's `ACLBindingRuleListRequest`."""
+    """Arguments of `ACL.BindingRuleList`."""
 
     auth_method: str = wire("AuthMethod", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLBindingRuleListResponse(QueryMeta):
-    """Consul's `ACLBindingRuleListResponse`."""
+    """Reply of `ACL.BindingRuleList`."""
 
     binding_rules: tuple[ACLBindingRule, ...] | None = wire("BindingRules", default=None)
 
 
 class ACLBindingRuleResponse(QueryMeta):
-    """Consul's `ACLBindingRuleResponse`."""
+    """Reply of `ACL.BindingRuleRead`."""
 
     binding_rule: ACLBindingRule | None = wire("BindingRule", default=None)
 
 
 class ACLBindingRuleSetRequest(WriteRequest):
-    """Consul's `ACLBindingRuleSetRequest`."""
+    """Arguments of `ACL.BindingRuleSet`."""
 
     binding_rule: ACLBindingRule = wire("BindingRule", default=ACLBindingRule())
     datacenter: str = wire("Datacenter", default="")
@@ -136,7 +136,7 @@ class ACLInitialTokenBootstrapRequest(QueryOptions):
 
 
 class ACLLoginParams(GoStruct):
-    """Consul's `ACLLoginParams`."""
+    """The credential of a login, its auth method, and metadata for the new token."""
 
     auth_method: str = wire("AuthMethod", default="")
     bearer_token: str = wire("BearerToken", default="")
@@ -144,40 +144,40 @@ class ACLLoginParams(GoStruct):
 
 
 class ACLLoginRequest(WriteRequest):
-    """Consul's `ACLLoginRequest`."""
+    """Arguments of `ACL.Login`."""
 
     auth: ACLLoginParams | None = wire("Auth", default=None)
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLLogoutRequest(WriteRequest):
-    """Consul's `ACLLogoutRequest`."""
+    """Arguments of `ACL.Logout`."""
 
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLPolicyBatchGetRequest(QueryOptions):
-    """Consul's `ACLPolicyBatchGetRequest`."""
+    """Arguments of `ACL.PolicyBatchRead` and `ACL.PolicyResolve`."""
 
     policy_ids: tuple[str, ...] | None = wire("PolicyIDs", default=None)
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLPolicyBatchResponse(QueryMeta):
-    """Consul's `ACLPolicyBatchResponse`."""
+    """Reply of `ACL.PolicyBatchRead` and `ACL.PolicyResolve`."""
 
     policies: tuple[ACLPolicy, ...] | None = wire("Policies", default=None)
 
 
 class ACLPolicyDeleteRequest(WriteRequest):
-    """Consul's `ACLPolicyDeleteRequest`."""
+    """Arguments of `ACL.PolicyDelete`."""
 
     policy_id: str = wire("PolicyID", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLPolicyGetRequest(QueryOptions):
-    """Consul's `ACLPolicyGetRequest`."""
+    """Arguments of `ACL.PolicyRead`."""
 
     policy_id: str = wire("PolicyID", default="")
     policy_name: str = wire("PolicyName", default="")
@@ -185,19 +185,19 @@ class ACLPolicyGetRequest(QueryOptions):
 
 
 class ACLPolicyListRequest(QueryOptions):
-    """Consul's `ACLPolicyListRequest`."""
+    """Arguments of `ACL.PolicyList`."""
 
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLPolicyListResponse(QueryMeta):
-    """Consul's `ACLPolicyListResponse`."""
+    """Reply of `ACL.PolicyList`."""
 
     policies: tuple[ACLPolicyListStub, ...] | None = wire("Policies", default=None)
 
 
 class ACLPolicyResolveLegacyRequest(QueryOptions):
-    """Consul's `ACLPolicyResolveLegacyRequest`."""
+    """Arguments of `ACL.GetPolicy`."""
 
     datacenter: str = wire("Datacenter", default="")
     acl: str = wire("ACL", default="", secret=True)
@@ -205,7 +205,7 @@ class ACLPolicyResolveLegacyRequest(QueryOptions):
 
 
 class ACLPolicyResolveLegacyResponse(QueryMeta):
-    """Consul's `ACLPolicyResolveLegacyResponse`."""
+    """Reply of `ACL.GetPolicy`."""
 
     etag: str = wire("ETag", default="")
     parent: str = wire("Parent", default="")
@@ -214,20 +214,20 @@ class ACLPolicyResolveLegacyResponse(QueryMeta):
 
 
 class ACLPolicyResponse(QueryMeta):
-    """Consul's `ACLPolicyResponse`."""
+    """Reply of `ACL.PolicyRead`."""
 
     policy: ACLPolicy | None = wire("Policy", default=None)
 
 
 class ACLPolicySetRequest(WriteRequest):
-    """Consul's `ACLPolicySetRequest`."""
+    """Arguments of `ACL.PolicySet`."""
 
     policy: ACLPolicy = wire("Policy", default=ACLPolicy())
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLReplicationStatus(GoStruct):
-    """Consul's `ACLReplicationStatus`."""
+    """How far a secondary datacenter has copied the primary's ACLs."""
 
     enabled: bool = wire("Enabled", default=False)
     running: bool = wire("Running", default=False)
@@ -242,7 +242,7 @@ class ACLReplicationStatus(GoStruct):
 
 
 class ACLRequest(WriteRequest):
-    """Consul's `ACLRequest`."""
+    """Arguments of `ACL.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -250,27 +250,27 @@ class ACLRequest(WriteRequest):
 
 
 class ACLRoleBatchGetRequest(QueryOptions):
-    """Consul's `ACLRoleBatchGetRequest`."""
+    """Arguments of `ACL.RoleBatchRead` and `ACL.RoleResolve`."""
 
     role_ids: tuple[str, ...] | None = wire("RoleIDs", default=None)
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLRoleBatchResponse(QueryMeta):
-    """Consul's `ACLRoleBatchResponse`."""
+    """Reply of `ACL.RoleBatchRead` and `ACL.RoleResolve`."""
 
     roles: tuple[ACLRole, ...] | None = wire("Roles", default=None)
 
 
 class ACLRoleDeleteRequest(WriteRequest):
-    """Consul's `ACLRoleDeleteRequest`."""
+    """Arguments of `ACL.RoleDelete`."""
 
     role_id: str = wire("RoleID", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLRoleGetRequest(QueryOptions):
-    """Consul's `ACLRoleGetRequest`."""
+    """Arguments of `ACL.RoleRead`."""
 
     role_id: str = wire("RoleID", default="")
     role_name: str = wire("RoleName", default="")
@@ -278,47 +278,47 @@ class ACLRoleGetRequest(QueryOptions):
 
 
 class ACLRoleListRequest(QueryOptions):
-    """Consul's `ACLRoleListRequest`."""
+    """Arguments of `ACL.RoleList`."""
 
     policy: str = wire("Policy", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLRoleListResponse(QueryMeta):
-    """Consul's `ACLRoleListResponse`."""
+    """Reply of `ACL.RoleList`."""
 
     roles: tuple[ACLRole, ...] | None = wire("Roles", default=None)
 
 
 class ACLRoleResponse(QueryMeta):
-    """Consul's `ACLRoleResponse`."""
+    """Reply of `ACL.RoleRead`."""
 
     role: ACLRole | None = wire("Role", default=None)
 
 
 class ACLRoleSetRequest(WriteRequest):
-    """Consul's `ACLRoleSetRequest`."""
+    """Arguments of `ACL.RoleSet`."""
 
     role: ACLRole = wire("Role", default=ACLRole())
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLSpecificRequest(QueryOptions):
-    """Consul's `ACLSpecificRequest`."""
+    """Arguments of `ACL.Get`."""
 
     datacenter: str = wire("Datacenter", default="")
     acl: str = wire("ACL", default="", secret=True)
 
 
 class ACLTokenBatchGetRequest(QueryOptions):
-    """Consul's `ACLTokenBatchGetRequest`."""
+    """Arguments of `ACL.TokenBatchRead`."""
 
     accessor_ids: tuple[str, ...] | None = wire("AccessorIDs", default=None)
     datacenter: str = wire("Datacenter", default="")
 
 
 class ACLTokenBatchResponse(QueryMeta):
-    """Consul's `ACLTokenBatchResponse`."""
+    """Reply of `ACL.TokenBatchRead`."""
 
     tokens: tuple[ACLToken, ...] | None = wire("Tokens", default=None)
     redacted: bool = wire("Redacted", default=False)
@@ -326,7 +326,7 @@ class ACLTokenBatchResponse(QueryMeta):
 
 
 class ACLTokenDeleteRequest(WriteRequest):
-    """Consul's `ACLTokenDeleteRequest`."""
+    """Arguments of `ACL.TokenDelete`."""
 
     token_id: str = wire("TokenID", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -338,7 +338,7 @@ BY_ACCESSOR = "accessor"
 
 
 class ACLTokenGetRequest(QueryOptions):
-    """Consul's `ACLTokenGetRequest`."""
+    """Arguments of `ACL.TokenRead`."""
 
     token_id: str = wire("TokenID", default="")
     token_id_type: str = wire("TokenIDType", default="")
@@ -347,7 +347,7 @@ class ACLTokenGetRequest(QueryOptions):
 
 
 class ACLTokenListRequest(QueryOptions):
-    """Consul's `ACLTokenListRequest`."""
+    """Arguments of `ACL.TokenList`."""
 
     include_local: bool = wire("IncludeLocal", default=False)
     include_global: bool = wire("IncludeGlobal", default=False)
@@ -358,13 +358,13 @@ class ACLTokenListRequest(QueryOptions):
 
 
 class ACLTokenListResponse(QueryMeta):
-    """Consul's `ACLTokenListResponse`."""
+    """Reply of `ACL.TokenList`."""
 
     tokens: tuple[ACLTokenListStub, ...] | None = wire("Tokens", default=None)
 
 
 class ACLTokenResponse(QueryMeta):
-    """Consul's `ACLTokenResponse`."""
+    """Reply of `ACL.TokenRead`."""
 
     token: ACLToken | None = wire("Token", default=None)
     redacted: bool = wire("Redacted", default=False)
@@ -377,7 +377,7 @@ class ACLTokenResponse(QueryMeta):
 
 
 class ACLTokenSetRequest(WriteRequest):
-    """Consul's `ACLTokenSetRequest`."""
+    """Arguments of `ACL.TokenClone` and `ACL.TokenSet`."""
 
     acl_token: ACLToken = wire("ACLToken", default=ACLToken())
     create: bool = wire("Create", default=False)
@@ -385,13 +385,13 @@ class ACLTokenSetRequest(WriteRequest):
 
 
 class IndexedACLs(QueryMeta):
-    """Consul's `IndexedACLs`."""
+    """Reply of `ACL.Get` and `ACL.List`."""
 
     acls: tuple[ACL, ...] | None = wire("ACLs", default=None)
 
 
 class RemoteACLAuthorizationRequest(QueryOptions):
-    """Consul's `RemoteACLAuthorizationRequest`."""
+    """Arguments of `ACL.Authorize`."""
 
     datacenter: str = wire("Datacenter", default="")
     requests: tuple[ACLAuthorizationRequest, ...] | None = wire("Requests", default=None)

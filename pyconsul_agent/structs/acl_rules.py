@@ -6,42 +6,42 @@ from pyconsul_agent.structs.base import GoStruct, wire
 
 
 class AgentRule(GoStruct):
-    """Consul's `acl.AgentRule`."""
+    """The access to the agent API of a node (Consul's `acl.AgentRule`)."""
 
     node: str = wire("Node", default="")
     policy: str = wire("Policy", default="")
 
 
 class EventRule(GoStruct):
-    """Consul's `acl.EventRule`."""
+    """The access to user events of a name (Consul's `acl.EventRule`)."""
 
     event: str = wire("Event", default="")
     policy: str = wire("Policy", default="")
 
 
 class KeyRule(GoStruct):
-    """Consul's `acl.KeyRule`."""
+    """The access to a key or a prefix of keys (Consul's `acl.KeyRule`)."""
 
     prefix: str = wire("Prefix", default="")
     policy: str = wire("Policy", default="")
 
 
 class NodeRule(GoStruct):
-    """Consul's `acl.NodeRule`."""
+    """The access to a node in the catalog (Consul's `acl.NodeRule`)."""
 
     name: str = wire("Name", default="")
     policy: str = wire("Policy", default="")
 
 
 class PreparedQueryRule(GoStruct):
-    """Consul's `acl.PreparedQueryRule`."""
+    """The access to prepared queries of a name (Consul's `acl.PreparedQueryRule`)."""
 
     prefix: str = wire("Prefix", default="")
     policy: str = wire("Policy", default="")
 
 
 class ServiceRule(GoStruct):
-    """Consul's `acl.ServiceRule`."""
+    """The access to a service, and to its intentions (Consul's `acl.ServiceRule`)."""
 
     name: str = wire("Name", default="")
     policy: str = wire("Policy", default="")
@@ -49,14 +49,14 @@ class ServiceRule(GoStruct):
 
 
 class SessionRule(GoStruct):
-    """Consul's `acl.SessionRule`."""
+    """The access to the sessions of a node (Consul's `acl.SessionRule`)."""
 
     node: str = wire("Node", default="")
     policy: str = wire("Policy", default="")
 
 
 class ParsedPolicy(GoStruct):
-    """Consul's `acl.Policy`."""
+    """All rules of a policy, by kind and by exact or prefix match (Consul's `acl.Policy`)."""
 
     id: str = wire("ID", default="")
     revision: int = wire("Revision", default=0)

@@ -11,14 +11,14 @@ from pyconsul_agent.structs.slices import HoldsRows
 
 
 class Locality(GoStruct):
-    """Consul's `Locality`."""
+    """The region and zone in which a node or an instance runs."""
 
     region: str = wire("Region", default="", json_omit=True)
     zone: str = wire("Zone", default="", json_omit=True)
 
 
 class ServicePort(GoStruct):
-    """Consul's `ServicePort`."""
+    """One named port of a service that has several."""
 
     name: str = wire("Name", default="")
     port: int = wire("Port", default=0)
@@ -26,7 +26,7 @@ class ServicePort(GoStruct):
 
 
 class Node(GoStruct):
-    """Consul's `Node`."""
+    """A machine in the catalog, with or without an agent."""
 
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
@@ -40,27 +40,27 @@ class Node(GoStruct):
 
 
 class Weights(GoStruct):
-    """Consul's `Weights`."""
+    """An instance's weight in DNS SRV answers and load balancing, by its health."""
 
     passing: int = wire("Passing", default=0, unset=1)
     warning: int = wire("Warning", default=0, unset=1)
 
 
 class ServiceAddress(GoStruct):
-    """Consul's `ServiceAddress`."""
+    """One tagged address of a service, with its port."""
 
     address: str = wire("Address", default="")
     port: int = wire("Port", default=0)
 
 
 class MeshGatewayConfig(GoStruct):
-    """Consul's `MeshGatewayConfig`."""
+    """Whether traffic to other datacenters goes through a local mesh gateway, a remote one, or none."""
 
     mode: str = wire("Mode", default="", json_omit=True)
 
 
 class ExposePath(GoStruct):
-    """Consul's `ExposePath`."""
+    """An HTTP path of a service that its proxy serves without mutual TLS."""
 
     listener_port: int = wire("ListenerPort", default=0, json_omit=True, snake=True)
     path: str = wire("Path", default="", json_omit=True)
@@ -70,21 +70,21 @@ class ExposePath(GoStruct):
 
 
 class ExposeConfig(GoStruct):
-    """Consul's `ExposeConfig`."""
+    """The paths that a proxy exposes; with `checks`, also those of the service's checks."""
 
     checks: bool = wire("Checks", default=False, json_omit=True)
     paths: tuple[ExposePath, ...] | None = wire("Paths", default=None, json_omit=True)
 
 
 class TransparentProxyConfig(GoStruct):
-    """Consul's `TransparentProxyConfig`."""
+    """The settings of a proxy to which outbound traffic is redirected."""
 
     outbound_listener_port: int = wire("OutboundListenerPort", default=0, json_omit=True)
     dialed_directly: bool = wire("DialedDirectly", default=False, json_omit=True)
 
 
 class AccessLogsConfig(GoStruct):
-    """Consul's `AccessLogsConfig`."""
+    """Where and in which format Envoy writes access logs."""
 
     enabled: bool = wire("Enabled", default=False, json_omit=True, snake=True)
     disable_listener_logs: bool = wire("DisableListenerLogs", default=False, json_omit=True, snake=True)
@@ -99,7 +99,7 @@ class AccessLogsConfig(GoStruct):
 
 
 class EnvoyExtension(GoStruct):
-    """Consul's `EnvoyExtension`."""
+    """A named change to a proxy's Envoy configuration, with its arguments."""
 
     name: str = wire("Name", default="")
     required: bool = wire("Required", default=False)
@@ -109,7 +109,7 @@ class EnvoyExtension(GoStruct):
 
 
 class Upstream(GoStruct):
-    """Consul's `Upstream`."""
+    """A destination that a proxy makes reachable at a local address."""
 
     destination_type: str = wire("DestinationType", default="", snake=True)
     destination_namespace: str = wire("DestinationNamespace", default="", json_omit=True, snake=True)
@@ -128,7 +128,7 @@ class Upstream(GoStruct):
 
 
 class ConnectProxyConfig(GoStruct):
-    """Consul's `ConnectProxyConfig`."""
+    """The `proxy` block of a service: whom the proxy stands for, and its upstreams."""
 
     envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None, key="")
     destination_service_name: str = wire("DestinationServiceName", default="", json_omit=True, snake=True)
@@ -149,14 +149,14 @@ class ConnectProxyConfig(GoStruct):
 
 
 class ServiceConnect(GoStruct):
-    """Consul's `ServiceConnect`."""
+    """The `connect` block of a service: native support of the mesh, or a sidecar to register."""
 
     native: bool = wire("Native", default=False, json_omit=True)
     sidecar_service: ServiceDefinition | None = wire("SidecarService", default=None, json_omit=True, snake=True)
 
 
 class ServiceDefinition(GoStruct):
-    """Consul's `ServiceDefinition`."""
+    """A service as users define it, in a file or over the agent's API."""
 
     kind: str = wire("Kind", default="")
     id: str = wire("ID", default="")
@@ -179,7 +179,7 @@ class ServiceDefinition(GoStruct):
 
 
 class NodeService(GoStruct):
-    """Consul's `NodeService`."""
+    """An instance of a service as it is stored, without its node."""
 
     kind: str = wire("Kind", default="", json_omit=True)
     id: str = wire("ID", default="")
@@ -202,21 +202,21 @@ class NodeService(GoStruct):
 
 
 class NodeServices(GoStruct, HoldsRows):
-    """Consul's `NodeServices`."""
+    """A node with its instances by ID."""
 
     node: Node | None = wire("Node", default=None)
     services: Mapping[str, NodeService] | None = wire("Services", default=None)
 
 
 class NodeServiceList(GoStruct, HoldsRows):
-    """Consul's `NodeServiceList`."""
+    """A node with its instances as a list."""
 
     node: Node | None = wire("Node", default=None)
     services: tuple[NodeService, ...] | None = wire("Services", default=None)
 
 
 class ServiceNode(GoStruct):
-    """Consul's `ServiceNode`."""
+    """An instance and its node in one flat row, as `/v1/catalog/service` lists them."""
 
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
@@ -246,13 +246,13 @@ class ServiceNode(GoStruct):
 
 
 class ServiceName(GoStruct):
-    """Consul's `ServiceName`."""
+    """The name of a service, where Consul has a struct for it."""
 
     name: str = wire("Name", default="")
 
 
 class GatewayService(GoStruct):
-    """Consul's `GatewayService`."""
+    """The link between an ingress or terminating gateway and one service behind it."""
 
     gateway: ServiceName = wire("Gateway", default=ServiceName())
     service: ServiceName = wire("Service", default=ServiceName())

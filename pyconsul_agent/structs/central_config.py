@@ -1,4 +1,4 @@
-"""How proxy-defaults and service-defaults are merged into a proxy or gateway. Its own values win."""
+"""Merges proxy-defaults and service-defaults into a proxy or gateway. Its own values win."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a check is: its definition, and the kinds of which it is one.
+"""Definitions of health checks, and the table of their kinds.
 
 A kind is one row of `KINDS`: its name, the fields of `CheckType` that ask for it, and what may be wrong with them. A
 new kind is its fields and its row here, and `agent/checks/<name>.py` with its `probe`. Error texts are Consul's.
@@ -32,7 +32,7 @@ class Expectation(GoStruct):
 
 
 class CheckType(GoStruct):
-    """Consul's `CheckType`."""
+    """How a check is run: the fields of all kinds, of which those that are set decide its kind."""
 
     check_id: str = wire("CheckID", default="", key="id")
     name: str = wire("Name", default="")

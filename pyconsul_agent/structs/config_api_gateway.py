@@ -10,7 +10,7 @@ from pyconsul_agent.structs.config_entry import UpstreamLimits
 
 
 class ResourceReference(Open):
-    """Consul's `ResourceReference`."""
+    """A reference to another config entry, or to a section of it."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -18,7 +18,7 @@ class ResourceReference(Open):
 
 
 class Condition(Open):
-    """Consul's `Condition`."""
+    """One observation in the status of a gateway or route."""
 
     type: str = wire("Type", default="")
     status: str = wire("Status", default="")
@@ -29,13 +29,13 @@ class Condition(Open):
 
 
 class Status(Open):
-    """Consul's `Status`."""
+    """The conditions that Consul's controllers have noted on an entry."""
 
     conditions: tuple[Condition, ...] | None = wire("Conditions", default=None)
 
 
 class APIGatewayTLSConfiguration(Open):
-    """Consul's `APIGatewayTLSConfiguration`."""
+    """The certificates, TLS versions and cipher suites of a listener."""
 
     certificates: tuple[ResourceReference, ...] | None = wire("Certificates", default=None)
     max_version: str = wire("MaxVersion", default="")
@@ -44,7 +44,7 @@ class APIGatewayTLSConfiguration(Open):
 
 
 class APIGatewayListener(Open):
-    """Consul's `APIGatewayListener`."""
+    """One port of an API gateway."""
 
     name: str = wire("Name", default="")
     hostname: str = wire("Hostname", default="")
@@ -55,7 +55,7 @@ class APIGatewayListener(Open):
 
 
 class APIGatewayConfigEntry(Open):
-    """Consul's `APIGatewayConfigEntry`."""
+    """The entry `api-gateway`: a gateway's listeners."""
 
     KIND: ClassVar[str] = "api-gateway"
 
@@ -71,7 +71,7 @@ class APIGatewayConfigEntry(Open):
 
 
 class BoundAPIGatewayListener(Open):
-    """Consul's `BoundAPIGatewayListener`."""
+    """The routes and certificates that are attached to one listener."""
 
     name: str = wire("Name", default="")
     routes: tuple[ResourceReference, ...] | None = wire("Routes", default=None)
@@ -80,7 +80,7 @@ class BoundAPIGatewayListener(Open):
 
 @own_form
 class BoundAPIGatewayConfigEntry(Open):
-    """Consul's `BoundAPIGatewayConfigEntry`."""
+    """The entry `bound-api-gateway`, in which Consul notes what is attached to a gateway."""
 
     KIND: ClassVar[str] = "bound-api-gateway"
 
@@ -95,7 +95,7 @@ class BoundAPIGatewayConfigEntry(Open):
 
 
 class InlineCertificateConfigEntry(Open):
-    """Consul's `InlineCertificateConfigEntry`."""
+    """The entry `inline-certificate`: a certificate and its private key for listeners."""
 
     KIND: ClassVar[str] = "inline-certificate"
 
@@ -110,7 +110,7 @@ class InlineCertificateConfigEntry(Open):
 
 
 class HTTPHeaderMatch(Open):
-    """Consul's `HTTPHeaderMatch`."""
+    """A route's condition on a header."""
 
     match: str = wire("Match", default="")
     name: str = wire("Name", default="")
@@ -118,14 +118,14 @@ class HTTPHeaderMatch(Open):
 
 
 class HTTPPathMatch(Open):
-    """Consul's `HTTPPathMatch`."""
+    """A route's condition on the path."""
 
     match: str = wire("Match", default="")
     value: str = wire("Value", default="")
 
 
 class HTTPQueryMatch(Open):
-    """Consul's `HTTPQueryMatch`."""
+    """A route's condition on a query parameter."""
 
     match: str = wire("Match", default="")
     name: str = wire("Name", default="")
@@ -133,7 +133,7 @@ class HTTPQueryMatch(Open):
 
 
 class HTTPMatch(Open):
-    """Consul's `HTTPMatch`."""
+    """The conditions that a request must all meet to match a rule."""
 
     headers: tuple[HTTPHeaderMatch, ...] | None = wire("Headers", default=None)
     method: str = wire("Method", default="")
@@ -142,7 +142,7 @@ class HTTPMatch(Open):
 
 
 class HTTPHeaderFilter(Open):
-    """Consul's `HTTPHeaderFilter`."""
+    """Headers to add, remove or set."""
 
     add: Mapping[str, str] | None = wire("Add", default=None)
     remove: tuple[str, ...] | None = wire("Remove", default=None)
@@ -150,20 +150,20 @@ class HTTPHeaderFilter(Open):
 
 
 class URLRewrite(Open):
-    """Consul's `URLRewrite`."""
+    """The path that replaces the matched one."""
 
     path: str = wire("Path", default="")
 
 
 class HTTPFilters(Open):
-    """Consul's `HTTPFilters`."""
+    """The changes that a route makes to a request."""
 
     headers: tuple[HTTPHeaderFilter, ...] | None = wire("Headers", default=None)
     url_rewrite: URLRewrite | None = wire("URLRewrite", default=None)
 
 
 class HTTPService(Open):
-    """Consul's `HTTPService`."""
+    """A weighted destination of an HTTP route."""
 
     name: str = wire("Name", default="")
     weight: int = wire("Weight", default=0)
@@ -172,7 +172,7 @@ class HTTPService(Open):
 
 
 class HTTPRouteRule(Open):
-    """Consul's `HTTPRouteRule`."""
+    """Sends the requests that match to services, after its filters."""
 
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
     matches: tuple[HTTPMatch, ...] | None = wire("Matches", default=None)
@@ -180,7 +180,7 @@ class HTTPRouteRule(Open):
 
 
 class HTTPRouteConfigEntry(Open):
-    """Consul's `HTTPRouteConfigEntry`."""
+    """The entry `http-route`: rules for the HTTP listeners of API gateways."""
 
     KIND: ClassVar[str] = "http-route"
 
@@ -197,13 +197,13 @@ class HTTPRouteConfigEntry(Open):
 
 
 class TCPService(Open):
-    """Consul's `TCPService`."""
+    """The destination of a TCP route."""
 
     name: str = wire("Name", default="")
 
 
 class TCPRouteConfigEntry(Open):
-    """Consul's `TCPRouteConfigEntry`."""
+    """The entry `tcp-route`: the service behind TCP listeners of API gateways."""
 
     KIND: ClassVar[str] = "tcp-route"
 

@@ -21,7 +21,7 @@ else:
 
 
 class UpstreamLimits(Open):
-    """Consul's `UpstreamLimits`."""
+    """A proxy's limits of connections and requests to one upstream."""
 
     max_connections: int | None = wire("MaxConnections", default=None, json_omit=True)
     max_pending_requests: int | None = wire("MaxPendingRequests", default=None, json_omit=True)
@@ -29,7 +29,7 @@ class UpstreamLimits(Open):
 
 
 class PassiveHealthCheck(Open):
-    """Consul's `PassiveHealthCheck`."""
+    """When a proxy stops using an upstream's instance that keeps failing (outlier detection)."""
 
     interval: Duration = wire("Interval", default=Duration(0), json_omit=True)
     max_failures: int = wire("MaxFailures", default=0, json_omit=True, bits=32)
@@ -39,7 +39,7 @@ class PassiveHealthCheck(Open):
 
 
 class UpstreamConfig(Open):
-    """Consul's `UpstreamConfig`."""
+    """Central settings for one upstream of a service, or for all of them."""
 
     name: str = wire("Name", default="", json_omit=True)
     peer: str = later("Peer", default="")
@@ -54,14 +54,14 @@ class UpstreamConfig(Open):
 
 
 class UpstreamConfiguration(Open):
-    """Consul's `UpstreamConfiguration`."""
+    """The defaults for a service's upstreams, and overrides for single ones."""
 
     overrides: tuple[UpstreamConfig, ...] | None = wire("Overrides", default=None, json_omit=True)
     defaults: UpstreamConfig | None = wire("Defaults", default=None, json_omit=True)
 
 
 class ServiceConfigEntry(Open):
-    """Consul's `ServiceConfigEntry`."""
+    """The entry `service-defaults`: the protocol and proxy settings of one service."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -87,7 +87,7 @@ class ServiceConfigEntry(Open):
 
 @own_form
 class ProxyConfigEntry(Open):
-    """Consul's `ProxyConfigEntry`."""
+    """The entry `proxy-defaults`: settings for all proxies."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -112,13 +112,13 @@ class ProxyConfigEntry(Open):
 
 
 class TransparentProxyMeshConfig(Open):
-    """Consul's `TransparentProxyMeshConfig`."""
+    """Whether transparent proxies may reach only destinations in the mesh."""
 
     mesh_destinations_only: bool = wire("MeshDestinationsOnly", default=False)
 
 
 class MeshConfigEntry(Open):
-    """Consul's `MeshConfigEntry`."""
+    """The entry `mesh`: settings of the whole mesh."""
 
     transparent_proxy: TransparentProxyMeshConfig = wire("TransparentProxy", default=TransparentProxyMeshConfig())
     allow_enabling_permissive_mutual_tls: bool = later("AllowEnablingPermissiveMutualTLS", default=False)
@@ -132,7 +132,7 @@ class MeshConfigEntry(Open):
 
 
 class GatewayTLSConfig(Open):
-    """Consul's `GatewayTLSConfig`."""
+    """The TLS settings of an ingress gateway, or of one of its listeners."""
 
     enabled: bool = wire("Enabled", default=False)
     sds: config_options.GatewayTLSSDSConfig | None = later("SDS", default=None)
@@ -142,7 +142,7 @@ class GatewayTLSConfig(Open):
 
 
 class IngressServiceConfig(Open):
-    """Consul's `IngressServiceConfig`."""
+    """An ingress gateway's default limits towards its services."""
 
     max_connections: int = wire("MaxConnections", default=0, bits=32)
     max_pending_requests: int = wire("MaxPendingRequests", default=0, bits=32)
@@ -151,7 +151,7 @@ class IngressServiceConfig(Open):
 
 
 class IngressService(Open):
-    """Consul's `IngressService`."""
+    """A service on an ingress listener, and the hosts that lead to it."""
 
     name: str = wire("Name", default="")
     hosts: tuple[str, ...] | None = wire("Hosts", default=None)
@@ -166,7 +166,7 @@ class IngressService(Open):
 
 
 class IngressListener(Open):
-    """Consul's `IngressListener`."""
+    """One port of an ingress gateway, with its protocol and services."""
 
     port: int = wire("Port", default=0)
     protocol: str = wire("Protocol", default="")
@@ -175,7 +175,7 @@ class IngressListener(Open):
 
 
 class IngressGatewayConfigEntry(Open):
-    """Consul's `IngressGatewayConfigEntry`."""
+    """The entry `ingress-gateway`: listeners that let outside traffic into the mesh."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -189,7 +189,7 @@ class IngressGatewayConfigEntry(Open):
 
 
 class LinkedService(Open):
-    """Consul's `LinkedService`."""
+    """A service behind a terminating gateway, and the TLS with which the gateway calls it."""
 
     name: str = wire("Name", default="", json_omit=True)
     ca_file: str = wire("CAFile", default="", json_omit=True)
@@ -199,7 +199,7 @@ class LinkedService(Open):
 
 
 class TerminatingGatewayConfigEntry(Open):
-    """Consul's `TerminatingGatewayConfigEntry`."""
+    """The entry `terminating-gateway`: services outside the mesh that a gateway stands for."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")

@@ -9,35 +9,35 @@ from pyconsul_agent.structs.base import Duration, Open, later, wire
 
 
 class LocalJWKS(Open):
-    """Consul's `LocalJWKS`."""
+    """A key set that is given inline or as a file."""
 
     jwks: str = wire("JWKS", default="", json_omit=True)
     filename: str = wire("Filename", default="", json_omit=True)
 
 
 class RetryPolicyBackOff(Open):
-    """Consul's `RetryPolicyBackOff`."""
+    """The first and the longest pause between fetches of a key set."""
 
     base_interval: Duration = wire("BaseInterval", default=Duration(0), json_omit=True)
     max_interval: Duration = wire("MaxInterval", default=Duration(0), json_omit=True)
 
 
 class JWKSRetryPolicy(Open):
-    """Consul's `JWKSRetryPolicy`."""
+    """How a failed fetch of a key set is repeated."""
 
     num_retries: int = wire("NumRetries", default=0, json_omit=True)
     retry_policy_back_off: RetryPolicyBackOff | None = wire("RetryPolicyBackOff", default=None, json_omit=True)
 
 
 class JWKSTLSCertProviderInstance(Open):
-    """Consul's `JWKSTLSCertProviderInstance`."""
+    """Envoy's certificate provider that has the CA of the key set's server."""
 
     instance_name: str = wire("InstanceName", default="", json_omit=True)
     certificate_name: str = wire("CertificateName", default="", json_omit=True)
 
 
 class JWKSTLSCertTrustedCA(Open):
-    """Consul's `JWKSTLSCertTrustedCA`."""
+    """The CA of the key set's server: in a file, a variable, or inline."""
 
     filename: str = wire("Filename", default="", json_omit=True)
     environment_variable: str = wire("EnvironmentVariable", default="", json_omit=True)
@@ -46,7 +46,7 @@ class JWKSTLSCertTrustedCA(Open):
 
 
 class JWKSTLSCertificate(Open):
-    """Consul's `JWKSTLSCertificate`."""
+    """How the certificate of the key set's server is verified."""
 
     ca_certificate_provider_instance: JWKSTLSCertProviderInstance | None = wire(
         "CaCertificateProviderInstance", default=None, json_omit=True
@@ -55,7 +55,7 @@ class JWKSTLSCertificate(Open):
 
 
 class JWKSCluster(Open):
-    """Consul's `JWKSCluster`."""
+    """How Envoy connects to the key set's server."""
 
     discovery_type: str = wire("DiscoveryType", default="", json_omit=True)
     tls_certificates: JWKSTLSCertificate | None = wire("TLSCertificates", default=None, json_omit=True)
@@ -63,7 +63,7 @@ class JWKSCluster(Open):
 
 
 class RemoteJWKS(Open):
-    """Consul's `RemoteJWKS`."""
+    """A key set that is fetched from a URI."""
 
     uri: str = wire("URI", default="", json_omit=True)
     request_timeout_ms: int = wire("RequestTimeoutMs", default=0, json_omit=True)
@@ -74,14 +74,14 @@ class RemoteJWKS(Open):
 
 
 class JSONWebKeySet(Open):
-    """Consul's `JSONWebKeySet`."""
+    """The keys that verify a provider's tokens: local or remote."""
 
     local: LocalJWKS | None = wire("Local", default=None, json_omit=True)
     remote: RemoteJWKS | None = wire("Remote", default=None, json_omit=True)
 
 
 class JWTLocationHeader(Open):
-    """Consul's `JWTLocationHeader`."""
+    """The header that carries a token."""
 
     name: str = wire("Name", default="", json_omit=True)
     value_prefix: str = wire("ValuePrefix", default="", json_omit=True)
@@ -89,19 +89,19 @@ class JWTLocationHeader(Open):
 
 
 class JWTLocationQueryParam(Open):
-    """Consul's `JWTLocationQueryParam`."""
+    """The query parameter that carries a token."""
 
     name: str = wire("Name", default="", json_omit=True)
 
 
 class JWTLocationCookie(Open):
-    """Consul's `JWTLocationCookie`."""
+    """The cookie that carries a token."""
 
     name: str = wire("Name", default="", json_omit=True)
 
 
 class JWTLocation(Open):
-    """Consul's `JWTLocation`."""
+    """One place of a request where a token is looked for."""
 
     header: JWTLocationHeader | None = wire("Header", default=None, json_omit=True)
     query_param: JWTLocationQueryParam | None = wire("QueryParam", default=None, json_omit=True)
@@ -109,20 +109,20 @@ class JWTLocation(Open):
 
 
 class JWTForwardingConfig(Open):
-    """Consul's `JWTForwardingConfig`."""
+    """The header in which a verified token's payload is passed to the service."""
 
     header_name: str = wire("HeaderName", default="", json_omit=True)
     pad_forward_payload_header: bool = wire("PadForwardPayloadHeader", default=False)
 
 
 class JWTCacheConfig(Open):
-    """Consul's `JWTCacheConfig`."""
+    """How many verified tokens are cached."""
 
     size: int = wire("Size", default=0, json_omit=True)
 
 
 class JWTProviderConfigEntry(Open):
-    """Consul's `JWTProviderConfigEntry`."""
+    """The entry `jwt-provider`: an issuer, its keys, and where requests carry its tokens."""
 
     KIND: ClassVar[str] = "jwt-provider"
 

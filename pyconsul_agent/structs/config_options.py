@@ -26,14 +26,14 @@ CIPHER_SUITES = {
 
 
 class DestinationConfig(Open):
-    """Consul's `DestinationConfig`."""
+    """The addresses and port of a service outside the catalog, reached through a terminating gateway."""
 
     addresses: tuple[str, ...] | None = wire("Addresses", default=None, json_omit=True)
     port: int = wire("Port", default=0, json_omit=True)
 
 
 class MeshDirectionalTLSConfig(Open):
-    """Consul's `MeshDirectionalTLSConfig`."""
+    """TLS versions and cipher suites for one direction of mesh traffic."""
 
     tls_min_version: str = wire("TLSMinVersion", default="", json_omit=True)
     tls_max_version: str = wire("TLSMaxVersion", default="", json_omit=True)
@@ -41,39 +41,39 @@ class MeshDirectionalTLSConfig(Open):
 
 
 class MeshTLSConfig(Open):
-    """Consul's `MeshTLSConfig`."""
+    """The mesh's TLS settings for incoming and outgoing connections."""
 
     incoming: MeshDirectionalTLSConfig | None = wire("Incoming", default=None, json_omit=True)
     outgoing: MeshDirectionalTLSConfig | None = wire("Outgoing", default=None, json_omit=True)
 
 
 class MeshHTTPConfig(Open):
-    """Consul's `MeshHTTPConfig`."""
+    """The mesh's HTTP settings."""
 
     sanitize_x_forwarded_client_cert: bool = wire("SanitizeXForwardedClientCert", default=False)
 
 
 class PeeringMeshConfig(Open):
-    """Consul's `PeeringMeshConfig`."""
+    """Whether the control traffic of cluster peering goes through mesh gateways."""
 
     peer_through_mesh_gateways: bool = wire("PeerThroughMeshGateways", default=False)
 
 
 class GatewayTLSSDSConfig(Open):
-    """Consul's `GatewayTLSSDSConfig`."""
+    """The secret discovery service (SDS) from which a gateway gets a certificate."""
 
     cluster_name: str = wire("ClusterName", default="", json_omit=True)
     cert_resource: str = wire("CertResource", default="", json_omit=True)
 
 
 class GatewayServiceTLSConfig(Open):
-    """Consul's `GatewayServiceTLSConfig`."""
+    """The certificate source of one service on an ingress listener."""
 
     sds: GatewayTLSSDSConfig | None = wire("SDS", default=None, json_omit=True)
 
 
 class HTTPHeaderModifiers(Open):
-    """Consul's `HTTPHeaderModifiers`."""
+    """Headers to add, set or remove in a request or a response."""
 
     add: Mapping[str, str] | None = wire("Add", default=None, json_omit=True)
     set: Mapping[str, str] | None = wire("Set", default=None, json_omit=True)
@@ -81,20 +81,20 @@ class HTTPHeaderModifiers(Open):
 
 
 class ServiceResolverFailoverPolicy(Open):
-    """Consul's `ServiceResolverFailoverPolicy`."""
+    """The order in which failover targets are tried."""
 
     mode: str = wire("Mode", default="", json_omit=True)
     regions: tuple[str, ...] | None = wire("Regions", default=None, json_omit=True)
 
 
 class ServiceResolverPrioritizeByLocality(Open):
-    """Consul's `ServiceResolverPrioritizeByLocality`."""
+    """Whether instances in the caller's own locality are preferred."""
 
     mode: str = wire("Mode", default="", json_omit=True)
 
 
 class ServiceResolverFailoverTarget(Open):
-    """Consul's `ServiceResolverFailoverTarget`."""
+    """One service, subset, datacenter or peer to fail over to."""
 
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
@@ -105,20 +105,20 @@ class ServiceResolverFailoverTarget(Open):
 
 
 class IntentionJWTClaimVerification(Open):
-    """Consul's `IntentionJWTClaimVerification`."""
+    """The value that a claim of a token must have."""
 
     path: tuple[str, ...] | None = wire("Path", default=None, json_omit=True)
     value: str = wire("Value", default="", json_omit=True)
 
 
 class IntentionJWTProvider(Open):
-    """Consul's `IntentionJWTProvider`."""
+    """A `jwt-provider` whose tokens an intention accepts, and the claims that it requires."""
 
     name: str = wire("Name", default="", json_omit=True)
     verify_claims: tuple[IntentionJWTClaimVerification, ...] | None = wire("VerifyClaims", default=None, json_omit=True)
 
 
 class IntentionJWTRequirement(Open):
-    """Consul's `IntentionJWTRequirement`."""
+    """The providers whose tokens an intention requires."""
 
     providers: tuple[IntentionJWTProvider, ...] | None = wire("Providers", default=None, json_omit=True)

@@ -9,7 +9,7 @@ from pyconsul_agent.structs.base import Open, later, wire
 
 
 class ServiceConsumer(Open):
-    """Consul's `ServiceConsumer`."""
+    """A peer, partition or sameness group to which a service is exported."""
 
     partition: str = wire("Partition", default="", json_omit=True)
     peer: str = wire("Peer", default="", json_omit=True, alias="peer_name")
@@ -17,7 +17,7 @@ class ServiceConsumer(Open):
 
 
 class ExportedService(Open):
-    """Consul's `ExportedService`."""
+    """A service and those to whom it is exported."""
 
     name: str = wire("Name", default="")
     namespace: str = wire("Namespace", default="", json_omit=True)
@@ -25,7 +25,7 @@ class ExportedService(Open):
 
 
 class ExportedServicesConfigEntry(Open):
-    """Consul's `ExportedServicesConfigEntry`."""
+    """The entry `exported-services`: the services that cluster peers may use."""
 
     KIND: ClassVar[str] = "exported-services"
 
@@ -38,14 +38,14 @@ class ExportedServicesConfigEntry(Open):
 
 
 class SamenessGroupMember(Open):
-    """Consul's `SamenessGroupMember`."""
+    """A partition or peer in a sameness group."""
 
     partition: str = wire("Partition", default="", json_omit=True)
     peer: str = wire("Peer", default="", json_omit=True)
 
 
 class SamenessGroupConfigEntry(Open):
-    """Consul's `SamenessGroupConfigEntry`."""
+    """The entry `sameness-group`: partitions and peers whose services of one name count as the same."""
 
     KIND: ClassVar[str] = "sameness-group"
 

@@ -24,13 +24,13 @@ else:
 
 
 class ServiceID(GoStruct):
-    """Consul's `ServiceID`."""
+    """Names an upstream service in requests for central configuration."""
 
     id: str = wire("ID", default="")
 
 
 class OpaqueUpstreamConfig(GoStruct):
-    """Consul's `OpaqueUpstreamConfig`."""
+    """The resolved settings of one upstream, as a free-form map."""
 
     upstream: ServiceID = wire("Upstream", default=ServiceID())
     config: Mapping[str, Any] | None = wire("Config", default=None)
@@ -44,7 +44,7 @@ class NamedUpstreamConfig(GoStruct):
 
 
 class ConfigEntryQuery(QueryOptions):
-    """Consul's `ConfigEntryQuery`."""
+    """Arguments of `ConfigEntry.Get` and `ConfigEntry.List`."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -52,7 +52,7 @@ class ConfigEntryQuery(QueryOptions):
 
 
 class ConfigEntryListAllRequest(QueryOptions):
-    """Consul's `ConfigEntryListAllRequest`."""
+    """Arguments of `ConfigEntry.ListAll`."""
 
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
     datacenter: str = wire("Datacenter", default="")
@@ -60,7 +60,7 @@ class ConfigEntryListAllRequest(QueryOptions):
 
 @own_form
 class ConfigEntryRequest(WriteRequest):
-    """Consul's `ConfigEntryRequest`."""
+    """Arguments of `ConfigEntry.Apply` and `ConfigEntry.Delete`."""
 
     op: str = wire("Op", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -69,14 +69,14 @@ class ConfigEntryRequest(WriteRequest):
 
 @own_form
 class ConfigEntryResponse(QueryMeta):
-    """Consul's `ConfigEntryResponse`."""
+    """Reply of `ConfigEntry.Get`."""
 
     entry: ConfigEntry | None = wire("Entry", default=None)
 
 
 @own_form
 class IndexedConfigEntries(QueryMeta):
-    """Consul's `IndexedConfigEntries`."""
+    """Reply of `ConfigEntry.List`."""
 
     kind: str = wire("Kind", default="")
     entries: tuple[ConfigEntry | None, ...] | None = wire("Entries", default=None)
@@ -84,14 +84,14 @@ class IndexedConfigEntries(QueryMeta):
 
 @own_form
 class IndexedGenericConfigEntries(QueryMeta):
-    """Consul's `IndexedGenericConfigEntries`."""
+    """Reply of `ConfigEntry.ListAll`."""
 
     entries: tuple[ConfigEntry | None, ...] | None = wire("Entries", default=None)
 
 
 @own_form
 class ServiceConfigRequest(QueryOptions):
-    """Consul's `ServiceConfigRequest`."""
+    """Arguments of `ConfigEntry.ResolveServiceConfig`."""
 
     name: str = wire("Name", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -105,7 +105,7 @@ class ServiceConfigRequest(QueryOptions):
 
 @own_form
 class ServiceConfigResponse(QueryMeta):
-    """Consul's `ServiceConfigResponse`."""
+    """Reply of `ConfigEntry.ResolveServiceConfig`."""
 
     proxy_config: Mapping[str, Any] | None = wire("ProxyConfig", default=None)
     upstream_configs: Mapping[str, Mapping[str, Any] | None] | None = wire("UpstreamConfigs", default=None)

@@ -14,7 +14,7 @@ else:
 
 
 class ServiceRouteHTTPMatchHeader(Open):
-    """Consul's `ServiceRouteHTTPMatchHeader`."""
+    """A route's condition on a header."""
 
     name: str = wire("Name", default="")
     present: bool = wire("Present", default=False, json_omit=True)
@@ -26,7 +26,7 @@ class ServiceRouteHTTPMatchHeader(Open):
 
 
 class ServiceRouteHTTPMatchQueryParam(Open):
-    """Consul's `ServiceRouteHTTPMatchQueryParam`."""
+    """A route's condition on a query parameter."""
 
     name: str = wire("Name", default="")
     present: bool = wire("Present", default=False, json_omit=True)
@@ -35,7 +35,7 @@ class ServiceRouteHTTPMatchQueryParam(Open):
 
 
 class ServiceRouteHTTPMatch(Open):
-    """Consul's `ServiceRouteHTTPMatch`."""
+    """A route's conditions on path, headers, query and method; all must hold."""
 
     path_exact: str = wire("PathExact", default="", json_omit=True)
     path_prefix: str = wire("PathPrefix", default="", json_omit=True)
@@ -47,13 +47,13 @@ class ServiceRouteHTTPMatch(Open):
 
 
 class ServiceRouteMatch(Open):
-    """Consul's `ServiceRouteMatch`."""
+    """The requests that a route applies to."""
 
     http: ServiceRouteHTTPMatch | None = wire("HTTP", default=None, json_omit=True)
 
 
 class ServiceRouteDestination(Open):
-    """Consul's `ServiceRouteDestination`."""
+    """Where a route sends its requests, with rewrites, time-outs and retries."""
 
     request_timeout: Duration = wire("RequestTimeout", default=Duration(0), json_omit=True, json_duration=True)
     idle_timeout: Duration = later("IdleTimeout", default=Duration(0), json_duration=True)
@@ -71,14 +71,14 @@ class ServiceRouteDestination(Open):
 
 
 class ServiceRoute(Open):
-    """Consul's `ServiceRoute`."""
+    """One route of a router: a match and its destination."""
 
     match: ServiceRouteMatch | None = wire("Match", default=None, json_omit=True)
     destination: ServiceRouteDestination | None = wire("Destination", default=None, json_omit=True)
 
 
 class ServiceRouterConfigEntry(Open):
-    """Consul's `ServiceRouterConfigEntry`."""
+    """The entry `service-router`: routes a service's HTTP requests by the first match."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -90,7 +90,7 @@ class ServiceRouterConfigEntry(Open):
 
 
 class ServiceSplit(Open):
-    """Consul's `ServiceSplit`."""
+    """One share of a splitter's traffic, in percent, and its destination."""
 
     weight: Float32 = wire("Weight", default=Float32(0.0))
     service: str = wire("Service", default="", json_omit=True)
@@ -102,7 +102,7 @@ class ServiceSplit(Open):
 
 
 class ServiceSplitterConfigEntry(Open):
-    """Consul's `ServiceSplitterConfigEntry`."""
+    """The entry `service-splitter`: divides a service's requests by weight."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -114,14 +114,14 @@ class ServiceSplitterConfigEntry(Open):
 
 
 class ServiceResolverSubset(Open):
-    """Consul's `ServiceResolverSubset`."""
+    """A subset of a service's instances, chosen by a filter and by health."""
 
     filter: str = wire("Filter", default="", json_omit=True)
     only_passing: bool = wire("OnlyPassing", default=False, json_omit=True)
 
 
 class ServiceResolverRedirect(Open):
-    """Consul's `ServiceResolverRedirect`."""
+    """The service, subset or datacenter that is resolved in place of this service."""
 
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
@@ -133,7 +133,7 @@ class ServiceResolverRedirect(Open):
 
 
 class ServiceResolverFailover(Open):
-    """Consul's `ServiceResolverFailover`."""
+    """Where traffic goes when a subset has no healthy instance."""
 
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
@@ -145,20 +145,20 @@ class ServiceResolverFailover(Open):
 
 
 class RingHashConfig(Open):
-    """Consul's `RingHashConfig`."""
+    """The size of the ring of the load balancer `ring_hash`."""
 
     minimum_ring_size: int = wire("MinimumRingSize", default=0, json_omit=True)
     maximum_ring_size: int = wire("MaximumRingSize", default=0, json_omit=True)
 
 
 class LeastRequestConfig(Open):
-    """Consul's `LeastRequestConfig`."""
+    """How many instances the load balancer `least_request` compares."""
 
     choice_count: int = wire("ChoiceCount", default=0, json_omit=True, bits=32)
 
 
 class CookieConfig(Open):
-    """Consul's `CookieConfig`."""
+    """The cookie that a proxy sets to keep a client at one instance."""
 
     session: bool = wire("Session", default=False, json_omit=True)
     ttl: Duration = wire("TTL", default=Duration(0), json_omit=True)
@@ -166,7 +166,7 @@ class CookieConfig(Open):
 
 
 class HashPolicy(Open):
-    """Consul's `HashPolicy`."""
+    """The part of a request that a hashing load balancer hashes."""
 
     field: str = wire("Field", default="", json_omit=True)
     field_value: str = wire("FieldValue", default="", json_omit=True)
@@ -176,7 +176,7 @@ class HashPolicy(Open):
 
 
 class LoadBalancer(Open):
-    """Consul's `LoadBalancer`."""
+    """How a proxy chooses among the instances of a service."""
 
     policy: str = wire("Policy", default="", json_omit=True)
     ring_hash_config: RingHashConfig | None = wire("RingHashConfig", default=None, json_omit=True)
@@ -185,7 +185,7 @@ class LoadBalancer(Open):
 
 
 class ServiceResolverConfigEntry(Open):
-    """Consul's `ServiceResolverConfigEntry`."""
+    """The entry `service-resolver`: subsets, redirect, failover and load balancing of a service."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     request_timeout: Duration = later("RequestTimeout", default=Duration(0), json_duration=True)

@@ -20,7 +20,7 @@ def trust_domain(cluster_id: str) -> str:
 
 
 class CARoot(GoStruct):
-    """Consul's `CARoot`."""
+    """A root certificate of the mesh with its intermediates; one root is active."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -42,7 +42,7 @@ class CARoot(GoStruct):
 
 
 class CAConfiguration(GoStruct):
-    """Consul's `CAConfiguration`."""
+    """The CA's provider and its settings; `cluster_id` gives the trust domain."""
 
     cluster_id: str = wire("ClusterID", default="", json_hidden=True)
     provider: str = wire("Provider", default="")
@@ -54,7 +54,7 @@ class CAConfiguration(GoStruct):
 
 
 class CAConsulProviderState(GoStruct):
-    """Consul's `CAConsulProviderState`."""
+    """The key and certificates of the built-in provider."""
 
     id: str = wire("ID", default="")
     private_key: str = wire("PrivateKey", default="")
@@ -65,7 +65,7 @@ class CAConsulProviderState(GoStruct):
 
 
 class CARequest(WriteRequest):
-    """Consul's `CARequest`."""
+    """A change of the CA's roots, configuration or provider state."""
 
     op: str = wire("Op", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -76,21 +76,21 @@ class CARequest(WriteRequest):
 
 
 class CALeafRequest(WriteRequest):
-    """Consul's `CALeafRequest`."""
+    """The log's command whose index numbers a leaf certificate."""
 
     op: str = wire("Op", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class CASignRequest(WriteRequest):
-    """Consul's `CASignRequest`."""
+    """Arguments of `ConnectCA.Sign` and `ConnectCA.SignIntermediate`."""
 
     datacenter: str = wire("Datacenter", default="")
     csr: str = wire("CSR", default="")
 
 
 class IndexedCARoots(QueryMeta):
-    """Consul's `IndexedCARoots`."""
+    """Reply of `ConnectCA.Roots`."""
 
     active_root_id: str = wire("ActiveRootID", default="")
     trust_domain: str = wire("TrustDomain", default="")
@@ -98,7 +98,7 @@ class IndexedCARoots(QueryMeta):
 
 
 class IssuedCert(GoStruct):
-    """Consul's `IssuedCert`."""
+    """A signed leaf certificate of a service or an agent."""
 
     serial_number: str = wire("SerialNumber", default="")
     cert_pem: str = wire("CertPEM", default="")
@@ -117,7 +117,7 @@ class IssuedCert(GoStruct):
 
 
 class SignedResponse(GoStruct):
-    """Consul's `SignedResponse`."""
+    """The reply of auto-encrypt: an agent's certificate, and the roots that it is to trust."""
 
     issued_cert: IssuedCert = wire("IssuedCert", default=IssuedCert())
     connect_ca_roots: IndexedCARoots = wire("ConnectCARoots", default=IndexedCARoots())

@@ -6,7 +6,7 @@ from pyconsul_agent.structs.base import GoStruct, wire
 
 
 class VivaldiCoordinate(GoStruct):
-    """Consul's `coordinate.Coordinate`."""
+    """A point whose distance from another estimates their round-trip time (Consul's `coordinate.Coordinate`)."""
 
     vec: tuple[float, ...] | None = wire("Vec", default=None)
     error: float = wire("Error", default=0.0)
@@ -15,7 +15,7 @@ class VivaldiCoordinate(GoStruct):
 
 
 class Coordinate(GoStruct):
-    """Consul's `Coordinate`."""
+    """The network coordinate of a node in one segment."""
 
     node: str = wire("Node", default="")
     segment: str = wire("Segment", default="")
@@ -23,7 +23,7 @@ class Coordinate(GoStruct):
 
 
 class DatacenterMap(GoStruct):
-    """Consul's `DatacenterMap`."""
+    """The WAN coordinates of one datacenter's servers."""
 
     datacenter: str = wire("Datacenter", default="")
     area_id: str = wire("AreaID", default="")

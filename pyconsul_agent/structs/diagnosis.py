@@ -1,4 +1,7 @@
-"""What is wrong with an agent or its cluster, as told at /v1/status/diagnosis. Ours: Consul has nothing like it."""
+"""The reply of /v1/status/diagnosis: the problems found in an agent or its cluster.
+
+Ours: Consul has nothing like it.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ else:
 
 
 class DiscoveryFailover(GoStruct):
-    """Consul's `DiscoveryFailover`."""
+    """The targets that a resolver falls back to, in order."""
 
     targets: tuple[str, ...] | None = wire("Targets", default=None, json_omit=True)
     policy: config_options.ServiceResolverFailoverPolicy | None = later("Policy", default=None)
@@ -25,7 +25,7 @@ class DiscoveryFailover(GoStruct):
 
 
 class DiscoveryResolver(GoStruct):
-    """Consul's `DiscoveryResolver`."""
+    """The last step of a chain: a target, its time-outs and its failover."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     default: bool = wire("Default", default=False, json_omit=True)
@@ -35,14 +35,14 @@ class DiscoveryResolver(GoStruct):
 
 
 class DiscoveryRoute(GoStruct):
-    """Consul's `DiscoveryRoute`."""
+    """A route, and the node of the graph that it leads to."""
 
     definition: ServiceRoute | None = wire("Definition", default=None, json_omit=True)
     next_node: str = wire("NextNode", default="", json_omit=True)
 
 
 class DiscoverySplit(GoStruct):
-    """Consul's `DiscoverySplit`."""
+    """A share of traffic, and the node of the graph that it leads to."""
 
     definition: ServiceSplit | None = later("Definition", default=None)
     weight: Float32 = wire("Weight", default=Float32(0.0), json_omit=True)
@@ -50,7 +50,7 @@ class DiscoverySplit(GoStruct):
 
 
 class DiscoveryGraphNode(GoStruct):
-    """Consul's `DiscoveryGraphNode`."""
+    """A router, splitter or resolver in the graph of a chain."""
 
     type: str = wire("Type", default="")
     name: str = wire("Name", default="")
@@ -61,7 +61,7 @@ class DiscoveryGraphNode(GoStruct):
 
 
 class DiscoveryTarget(GoStruct):
-    """Consul's `DiscoveryTarget`."""
+    """A set of instances that a chain ends at: a service's subset in one datacenter."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     id: str = wire("ID", default="", json_omit=True)
@@ -81,7 +81,7 @@ class DiscoveryTarget(GoStruct):
 
 
 class CompiledDiscoveryChain(GoStruct):
-    """Consul's `CompiledDiscoveryChain`."""
+    """The graph of routers, splitters and resolvers by which a service is reached."""
 
     service_name: str = wire("ServiceName", default="")
     namespace: str = wire("Namespace", default="")
@@ -100,7 +100,7 @@ class CompiledDiscoveryChain(GoStruct):
 
 
 class DiscoveryChainRequest(QueryOptions):
-    """Consul's `DiscoveryChainRequest`."""
+    """Arguments of `DiscoveryChain.Get`."""
 
     name: str = wire("Name", default="")
     evaluate_in_datacenter: str = wire("EvaluateInDatacenter", default="")
@@ -114,6 +114,6 @@ class DiscoveryChainRequest(QueryOptions):
 
 
 class DiscoveryChainResponse(QueryMeta):
-    """Consul's `DiscoveryChainResponse`."""
+    """Reply of `DiscoveryChain.Get`."""
 
     chain: CompiledDiscoveryChain | None = wire("Chain", default=None)

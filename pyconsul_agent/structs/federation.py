@@ -10,7 +10,7 @@ from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteReques
 
 
 class FederationState(GoStruct):
-    """Consul's `FederationState`."""
+    """The mesh gateways of one datacenter."""
 
     datacenter: str = wire("Datacenter", default="")
     mesh_gateways: tuple[CheckServiceNode, ...] | None = wire("MeshGateways", default=None, json_omit=True)
@@ -21,7 +21,7 @@ class FederationState(GoStruct):
 
 
 class FederationStateRequest(WriteRequest):
-    """Consul's `FederationStateRequest`."""
+    """Arguments of `FederationState.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -40,18 +40,18 @@ class FederationStateQuery(QueryOptions):
 
 
 class FederationStateResponse(QueryMeta):
-    """Consul's `FederationStateResponse`."""
+    """Reply of `FederationState.Get`."""
 
     state: FederationState | None = wire("State", default=None)
 
 
 class IndexedFederationStates(QueryMeta):
-    """Consul's `IndexedFederationStates`."""
+    """Reply of `FederationState.List`."""
 
     states: tuple[FederationState, ...] | None = wire("States", default=None)
 
 
 class DatacenterIndexedCheckServiceNodes(QueryMeta):
-    """Consul's `DatacenterIndexedCheckServiceNodes`."""
+    """Reply of `FederationState.ListMeshGateways`."""
 
     datacenter_nodes: Mapping[str, tuple[CheckServiceNode, ...] | None] | None = wire("DatacenterNodes", default=None)

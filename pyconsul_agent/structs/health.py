@@ -16,7 +16,7 @@ EXTERNAL_CHECKS = b"_external-checks/"
 
 
 class HealthCheckDefinition(GoStruct):
-    """Consul's `HealthCheckDefinition`."""
+    """The part of a check's definition that the catalog stores."""
 
     interval: Duration = wire("Interval", default=Duration(0), json_omit=True)
     output_max_size: int = wire("OutputMaxSize", default=0, json_omit=True)
@@ -54,7 +54,7 @@ class HealthCheckDefinition(GoStruct):
 
 
 class HealthCheck(GoStruct):
-    """Consul's `HealthCheck`."""
+    """The status and output of one check, of a node or of an instance."""
 
     node: str = wire("Node", default="")
     check_id: str = wire("CheckID", default="")
@@ -91,7 +91,7 @@ class ExternalCheck(GoStruct):
 
 
 class CheckServiceNode(GoStruct):
-    """Consul's `CheckServiceNode`."""
+    """An instance with its node and the checks of both."""
 
     node: Node | None = wire("Node", default=None)
     service: NodeService | None = wire("Service", default=None)
@@ -99,7 +99,7 @@ class CheckServiceNode(GoStruct):
 
 
 class NodeInfo(GoStruct, HoldsRows):
-    """Consul's `NodeInfo`."""
+    """A node with all its services and checks."""
 
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
@@ -111,7 +111,7 @@ class NodeInfo(GoStruct, HoldsRows):
 
 
 class ServiceInfo(GoStruct):
-    """Consul's `ServiceInfo`."""
+    """An instance with its node and checks, and its link to a gateway if it has one."""
 
     node: Node | None = wire("Node", default=None)
     service: NodeService | None = wire("Service", default=None)

@@ -1,4 +1,4 @@
-"""The journal of changes as it is asked for and answered. Consul has none of this."""
+"""Requests and replies of the journal of changes. Consul has none of this."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ else:
 
 
 class IntentionHTTPHeaderPermission(Open):
-    """Consul's `IntentionHTTPHeaderPermission`."""
+    """A permission's condition on a header."""
 
     name: str = wire("Name", default="")
     present: bool = wire("Present", default=False, json_omit=True)
@@ -28,7 +28,7 @@ class IntentionHTTPHeaderPermission(Open):
 
 
 class IntentionHTTPPermission(Open):
-    """Consul's `IntentionHTTPPermission`."""
+    """A permission's conditions on path, headers and method."""
 
     path_exact: str = wire("PathExact", default="", json_omit=True)
     path_prefix: str = wire("PathPrefix", default="", json_omit=True)
@@ -38,7 +38,7 @@ class IntentionHTTPPermission(Open):
 
 
 class IntentionPermission(Open):
-    """Consul's `IntentionPermission`."""
+    """Allows or denies the HTTP requests that match it."""
 
     action: str = wire("Action", default="")
     http: IntentionHTTPPermission | None = wire("HTTP", default=None, json_omit=True)
@@ -46,7 +46,7 @@ class IntentionPermission(Open):
 
 
 class Intention(Open):
-    """Consul's `Intention`."""
+    """Allows or denies the traffic from one source service to one destination."""
 
     created_at: GoTime = wire("CreatedAt", default=GoTime(), json_omit=True)
     updated_at: GoTime = wire("UpdatedAt", default=GoTime(), json_omit=True)
@@ -72,7 +72,7 @@ class Intention(Open):
 
 
 class SourceIntention(Open):
-    """Consul's `SourceIntention`."""
+    """One source in a service-intentions entry, with its action or permissions."""
 
     name: str = wire("Name", default="")
     action: str = wire("Action", default="", json_omit=True)
@@ -89,7 +89,7 @@ class SourceIntention(Open):
 
 
 class ServiceIntentionsConfigEntry(Open):
-    """Consul's `ServiceIntentionsConfigEntry`."""
+    """The entry `service-intentions`: all intentions of one destination."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -102,7 +102,7 @@ class ServiceIntentionsConfigEntry(Open):
 
 
 class IntentionMutation(GoStruct):
-    """Consul's `IntentionMutation`."""
+    """A change of one source, which the state machine makes in its destination's entry."""
 
     id: str = wire("ID", default="")
     destination: ServiceName = wire("Destination", default=ServiceName())
@@ -111,7 +111,7 @@ class IntentionMutation(GoStruct):
 
 
 class IntentionDecisionSummary(GoStruct):
-    """Consul's `IntentionDecisionSummary`."""
+    """Whether intentions allow a connection, and what kind of intention decided."""
 
     default_allow: bool = wire("DefaultAllow", default=False)
     allowed: bool = wire("Allowed", default=False)

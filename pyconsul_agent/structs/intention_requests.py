@@ -8,14 +8,14 @@ from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteReques
 
 
 class IntentionListRequest(QueryOptions):
-    """Consul's `IntentionListRequest`."""
+    """Arguments of `Intention.List`."""
 
     datacenter: str = wire("Datacenter", default="")
     legacy: bool = wire("Legacy", default=False)
 
 
 class IntentionMatchEntry(GoStruct):
-    """Consul's `IntentionMatchEntry`."""
+    """A service whose intentions are asked for."""
 
     partition: str | None = later("Partition", default=None)
     """None if the sender does not know peers and JWTs. It then gets the intentions as `enforced` makes them."""
@@ -24,14 +24,14 @@ class IntentionMatchEntry(GoStruct):
 
 
 class IntentionQueryMatch(GoStruct):
-    """Consul's `IntentionQueryMatch`."""
+    """Asks for the intentions that match services, as sources or as destinations."""
 
     type: str = wire("Type", default="")
     entries: tuple[IntentionMatchEntry, ...] | None = wire("Entries", default=None)
 
 
 class IntentionQueryCheck(GoStruct):
-    """Consul's `IntentionQueryCheck`."""
+    """Asks whether a source may connect to a destination."""
 
     source_ns: str = wire("SourceNS", default="")
     source_name: str = wire("SourceName", default="")
@@ -41,7 +41,7 @@ class IntentionQueryCheck(GoStruct):
 
 
 class IntentionQueryExact(GoStruct):
-    """Consul's `IntentionQueryExact`."""
+    """Names one intention by its source and destination."""
 
     source_ns: str = wire("SourceNS", default="")
     source_name: str = wire("SourceName", default="")
@@ -51,7 +51,7 @@ class IntentionQueryExact(GoStruct):
 
 
 class IntentionQueryRequest(QueryOptions):
-    """Consul's `IntentionQueryRequest`."""
+    """Arguments of the reads of intentions: an ID, or one of `match`, `check` and `exact`."""
 
     datacenter: str = wire("Datacenter", default="")
     intention_id: str = wire("IntentionID", default="")
@@ -61,13 +61,13 @@ class IntentionQueryRequest(QueryOptions):
 
 
 class IntentionQueryCheckResponse(GoStruct):
-    """Consul's `IntentionQueryCheckResponse`."""
+    """Reply of `Intention.Check`."""
 
     allowed: bool = wire("Allowed", default=False)
 
 
 class IntentionRequest(WriteRequest):
-    """Consul's `IntentionRequest`."""
+    """Arguments of `Intention.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -76,13 +76,13 @@ class IntentionRequest(WriteRequest):
 
 
 class IndexedIntentions(QueryMeta):
-    """Consul's `IndexedIntentions`."""
+    """Reply of `Intention.Get`, `Intention.List` and `Internal.GatewayIntentions`."""
 
     intentions: tuple[Intention, ...] | None = wire("Intentions", default=None)
     data_origin: str = wire("DataOrigin", default="")
 
 
 class IndexedIntentionMatches(QueryMeta):
-    """Consul's `IndexedIntentionMatches`."""
+    """Reply of `Intention.Match`."""
 
     matches: tuple[tuple[Intention, ...] | None, ...] | None = wire("Matches", default=None)

@@ -7,7 +7,7 @@ from pyconsul_agent.structs.slices import HoldsValue
 
 
 class DirEntry(GoStruct, HoldsValue):
-    """Consul's `DirEntry`."""
+    """A key with its value. `session` holds its lock, and `lock_index` counts the acquisitions."""
 
     lock_index: int = wire("LockIndex", default=0)
     key: bytes = wire("Key", default=b"")

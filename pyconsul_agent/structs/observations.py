@@ -1,4 +1,4 @@
-"""What an agent observes of itself and its cluster, and the reports that agents exchange. Findings are made of it."""
+"""The inputs of findings: an agent's observations of itself and its cluster, and the reports that agents exchange."""
 
 from __future__ import annotations
 

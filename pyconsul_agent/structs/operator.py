@@ -1,4 +1,4 @@
-"""What operators ask for: autopilot, raft configuration, keyrings."""
+"""Structs of the operator API: autopilot, raft configuration, keyrings."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 
 
 class AutopilotConfig(GoStruct):
-    """Consul's `AutopilotConfig`."""
+    """Autopilot's thresholds for healthy and stable servers, and whether it removes dead ones."""
 
     cleanup_dead_servers: bool = wire("CleanupDeadServers", default=False, snake=True)
     last_contact_threshold: Duration = wire("LastContactThreshold", default=Duration(0), snake=True)
@@ -24,7 +24,7 @@ class AutopilotConfig(GoStruct):
 
 
 class AutopilotServerHealth(GoStruct):
-    """Consul's `AutopilotServerHealth`."""
+    """One server in an `AutopilotHealthReply`."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -41,7 +41,7 @@ class AutopilotServerHealth(GoStruct):
 
 
 class AutopilotHealthReply(GoStruct):
-    """Consul's `AutopilotHealthReply`."""
+    """The health of all servers, and how many may fail without a loss of the quorum."""
 
     healthy: bool = wire("Healthy", default=False)
     failure_tolerance: int = wire("FailureTolerance", default=0)
@@ -49,7 +49,7 @@ class AutopilotHealthReply(GoStruct):
 
 
 class AutopilotServer(GoStruct):
-    """Consul's `raft-autopilot.Server`."""
+    """A server's identity, address and versions, as autopilot knows them (Consul's `raft-autopilot.Server`)."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -64,14 +64,14 @@ class AutopilotServer(GoStruct):
 
 
 class AutopilotStability(GoStruct):
-    """Consul's `raft-autopilot.ServerHealth`."""
+    """Whether a server is healthy, and since when that has not changed (Consul's `raft-autopilot.ServerHealth`)."""
 
     healthy: bool = wire("Healthy", default=False)
     stable_since: GoTime = wire("StableSince", default=GoTime())
 
 
 class AutopilotServerStats(GoStruct):
-    """Consul's `raft-autopilot.ServerStats`."""
+    """A server's last contact with the leader, and the end of its log (Consul's `raft-autopilot.ServerStats`)."""
 
     last_contact: Duration = wire("LastContact", default=Duration(0))
     last_term: int = wire("LastTerm", default=0)
@@ -79,7 +79,7 @@ class AutopilotServerStats(GoStruct):
 
 
 class AutopilotServerState(GoStruct):
-    """Consul's `raft-autopilot.ServerState`."""
+    """One server in an `AutopilotState` (Consul's `raft-autopilot.ServerState`)."""
 
     server: AutopilotServer = wire("Server", default=AutopilotServer())
     state: str = wire("State", default="")
@@ -88,7 +88,7 @@ class AutopilotServerState(GoStruct):
 
 
 class AutopilotState(GoStruct):
-    """Consul's `raft-autopilot.State`."""
+    """Autopilot's whole view: the leader, the voters, and each server's health (Consul's `raft-autopilot.State`)."""
 
     healthy: bool = wire("Healthy", default=False)
     failure_tolerance: int = wire("FailureTolerance", default=0)
@@ -99,7 +99,7 @@ class AutopilotState(GoStruct):
 
 
 class RaftServer(GoStruct):
-    """Consul's `RaftServer`."""
+    """One server of the raft configuration, as operators see it."""
 
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
@@ -111,14 +111,14 @@ class RaftServer(GoStruct):
 
 
 class RaftConfigurationResponse(GoStruct):
-    """Consul's `RaftConfigurationResponse`."""
+    """Reply of `Operator.RaftGetConfiguration`."""
 
     servers: tuple[RaftServer, ...] | None = wire("Servers", default=None)
     index: int = wire("Index", default=0)
 
 
 class RaftStats(GoStruct):
-    """Consul's `RaftStats`."""
+    """A server's last contact with the leader and the end of its log, as it reports them to autopilot."""
 
     last_contact: str = wire("LastContact", default="")
     last_term: int = wire("LastTerm", default=0)
@@ -126,7 +126,7 @@ class RaftStats(GoStruct):
 
 
 class KeyringResponse(GoStruct):
-    """Consul's `KeyringResponse`."""
+    """The outcome of a keyring operation in one gossip pool."""
 
     wan: bool = wire("WAN", default=False)
     datacenter: str = wire("Datacenter", default="")

@@ -8,7 +8,7 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 
 class IndexedPeeredServiceList(QueryMeta):
-    """Consul's `IndexedPeeredServiceList`."""
+    """Reply of `Internal.PeeredUpstreams`."""
 
     services: tuple[PeeredServiceName, ...] | None = wire("Services", default=None)
 

@@ -8,14 +8,14 @@ from pyconsul_agent.structs.base import GoStruct, later, wire
 
 
 class QueryFailoverTarget(GoStruct):
-    """Consul's `QueryFailoverTarget`."""
+    """A datacenter or peer that a query fails over to."""
 
     peer: str = wire("Peer", default="")
     datacenter: str = wire("Datacenter", default="")
 
 
 class QueryDatacenterOptions(GoStruct):
-    """Consul's `QueryDatacenterOptions`."""
+    """Where a query fails over to: the nearest datacenters, named ones, or targets."""
 
     nearest_n: int = wire("NearestN", default=0)
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None)
@@ -23,13 +23,13 @@ class QueryDatacenterOptions(GoStruct):
 
 
 class QueryDNSOptions(GoStruct):
-    """Consul's `QueryDNSOptions`."""
+    """The TTL of a query's answers over DNS."""
 
     ttl: str = wire("TTL", default="")
 
 
 class QueryTemplateOptions(GoStruct):
-    """Consul's `QueryTemplateOptions`."""
+    """Makes a query a template for all names with its prefix."""
 
     type: str = wire("Type", default="")
     regexp: str = wire("Regexp", default="")
@@ -37,7 +37,7 @@ class QueryTemplateOptions(GoStruct):
 
 
 class ServiceQuery(GoStruct):
-    """Consul's `ServiceQuery`."""
+    """The instances that a prepared query selects, their order, and its failover."""
 
     service: str = wire("Service", default="")
     failover: QueryDatacenterOptions = wire("Failover", default=QueryDatacenterOptions())
@@ -51,7 +51,7 @@ class ServiceQuery(GoStruct):
 
 
 class PreparedQuery(GoStruct):
-    """Consul's `PreparedQuery`."""
+    """A stored look-up of a service, which is run by its ID or name."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")

@@ -1,4 +1,4 @@
-"""What a proxy or a gateway must have to be registered; Consul's texts. Pure."""
+"""Validates the registration of a proxy or a gateway, with Consul's texts. Pure."""
 
 from __future__ import annotations
 

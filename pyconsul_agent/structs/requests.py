@@ -1,4 +1,4 @@
-"""One dataclass per RPC argument and reply that is not itself a row.
+"""The arguments and replies of RPCs that are not themselves rows, one record each.
 
 QueryOptions, QueryMeta and WriteRequest are embedded (flattened) on the wire; here a request that embeds one
 inherits from it, so that code which only needs the options can take any request.
@@ -35,7 +35,7 @@ LOST_INDEX_WAIT_S = 1.0
 
 
 class QueryOptions(GoStruct):
-    """Consul's `QueryOptions`."""
+    """The fields of every read: token, blocking, consistency and caching."""
 
     token: str = wire("Token", default="")
     min_query_index: int = wire("MinQueryIndex", default=0)
@@ -52,7 +52,7 @@ class QueryOptions(GoStruct):
 
 
 class QueryMeta(GoStruct, HoldsRows):
-    """Consul's `QueryMeta`."""
+    """The fields of every reply to a read: its index, and how current the answering server was."""
 
     index: int = wire("Index", default=0)
     last_contact: Duration = wire("LastContact", default=Duration(0))
@@ -64,13 +64,13 @@ class QueryMeta(GoStruct, HoldsRows):
 
 
 class WriteRequest(GoStruct):
-    """Consul's `WriteRequest`."""
+    """The field of every write: the caller's token."""
 
     token: str = wire("Token", default="")
 
 
 class QuerySource(GoStruct):
-    """Consul's `QuerySource`."""
+    """The node from which results are sorted by network distance."""
 
     datacenter: str = wire("Datacenter", default="")
     segment: str = wire("Segment", default="")
@@ -79,7 +79,7 @@ class QuerySource(GoStruct):
 
 
 class AutopilotSetConfigRequest(WriteRequest):
-    """Consul's `AutopilotSetConfigRequest`."""
+    """Arguments of `Operator.AutopilotSetConfiguration`."""
 
     datacenter: str = wire("Datacenter", default="")
     config: AutopilotConfig = wire("Config", default=AutopilotConfig())
@@ -87,7 +87,7 @@ class AutopilotSetConfigRequest(WriteRequest):
 
 
 class ChecksInStateRequest(QueryOptions):
-    """Consul's `ChecksInStateRequest`."""
+    """Arguments of `Health.ChecksInState`."""
 
     datacenter: str = wire("Datacenter", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
@@ -96,7 +96,7 @@ class ChecksInStateRequest(QueryOptions):
 
 
 class CoordinateUpdateRequest(WriteRequest):
-    """Consul's `CoordinateUpdateRequest`."""
+    """Arguments of `Coordinate.Update`."""
 
     datacenter: str = wire("Datacenter", default="")
     node: str = wire("Node", default="")
@@ -105,7 +105,7 @@ class CoordinateUpdateRequest(WriteRequest):
 
 
 class DCSpecificRequest(QueryOptions):
-    """Consul's `DCSpecificRequest`."""
+    """Arguments of the reads that concern a whole datacenter."""
 
     datacenter: str = wire("Datacenter", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
@@ -113,11 +113,11 @@ class DCSpecificRequest(QueryOptions):
 
 
 class DatacentersRequest(QueryOptions):
-    """Consul's `DatacentersRequest`."""
+    """Arguments of `Catalog.ListDatacenters`."""
 
 
 class DeregisterRequest(WriteRequest):
-    """Consul's `DeregisterRequest`."""
+    """Arguments of `Catalog.Deregister`."""
 
     datacenter: str = wire("Datacenter", default="")
     node: str = wire("Node", default="")
@@ -126,7 +126,7 @@ class DeregisterRequest(WriteRequest):
 
 
 class EventFireRequest(QueryOptions):
-    """Consul's `EventFireRequest`."""
+    """Arguments of `Internal.EventFire`."""
 
     datacenter: str = wire("Datacenter", default="")
     name: str = wire("Name", default="")
@@ -134,29 +134,29 @@ class EventFireRequest(QueryOptions):
 
 
 class EventFireResponse(QueryMeta):
-    """Consul's `EventFireResponse`."""
+    """Reply of `Internal.EventFire`."""
 
 
 class IndexedCheckServiceNodes(QueryMeta):
-    """Consul's `IndexedCheckServiceNodes`."""
+    """Reply of `Health.ServiceNodes` and `Internal.ServiceGateways`."""
 
     nodes: tuple[CheckServiceNode, ...] | None = wire("Nodes", default=None)
 
 
 class IndexedCoordinates(QueryMeta):
-    """Consul's `IndexedCoordinates`."""
+    """Reply of `Coordinate.ListNodes` and `Coordinate.Node`."""
 
     coordinates: tuple[Coordinate, ...] | None = wire("Coordinates", default=None)
 
 
 class IndexedDirEntries(QueryMeta):
-    """Consul's `IndexedDirEntries`."""
+    """Reply of `KVS.Get` and `KVS.List`."""
 
     entries: tuple[DirEntry, ...] | None = wire("Entries", default=None)
 
 
 class IndexedGatewayServices(QueryMeta):
-    """Consul's `IndexedGatewayServices`."""
+    """Reply of `Catalog.GatewayServices`."""
 
     services: tuple[GatewayService, ...] | None = wire("Services", default=None)
 
@@ -168,86 +168,86 @@ class IndexedExternalChecks(QueryMeta):
 
 
 class IndexedHealthChecks(QueryMeta):
-    """Consul's `IndexedHealthChecks`."""
+    """Reply of `Health.ChecksInState`, `Health.NodeChecks` and `Health.ServiceChecks`."""
 
     health_checks: tuple[HealthCheck, ...] | None = wire("HealthChecks", default=None)
 
 
 class IndexedKeyList(QueryMeta):
-    """Consul's `IndexedKeyList`."""
+    """Reply of `KVS.ListKeys`."""
 
     keys: tuple[str, ...] | None = wire("Keys", default=None)
 
 
 class IndexedNodeDump(QueryMeta):
-    """Consul's `IndexedNodeDump`."""
+    """Reply of `Internal.NodeDump` and `Internal.NodeInfo`."""
 
     dump: tuple[NodeInfo, ...] | None = wire("Dump", default=None)
 
 
 class IndexedNodeServiceList(QueryMeta):
-    """Consul's `IndexedNodeServiceList`."""
+    """Reply of `Catalog.NodeServiceList`."""
 
     node_services: NodeServiceList = wire("NodeServices", default=NodeServiceList())
 
 
 class IndexedNodeServices(QueryMeta):
-    """Consul's `IndexedNodeServices`."""
+    """Reply of `Catalog.NodeServices`."""
 
     node_services: NodeServices | None = wire("NodeServices", default=None)
 
 
 class IndexedNodes(QueryMeta):
-    """Consul's `IndexedNodes`."""
+    """Reply of `Catalog.ListNodes`."""
 
     nodes: tuple[Node, ...] | None = wire("Nodes", default=None)
 
 
 class IndexedNodesWithGateways(QueryMeta):
-    """Consul's `IndexedNodesWithGateways`."""
+    """Reply of `Internal.ServiceDump`."""
 
     nodes: tuple[CheckServiceNode, ...] | None = wire("Nodes", default=None)
     gateways: tuple[GatewayService, ...] | None = wire("Gateways", default=None)
 
 
 class IndexedPreparedQueries(QueryMeta):
-    """Consul's `IndexedPreparedQueries`."""
+    """Reply of `PreparedQuery.Get` and `PreparedQuery.List`."""
 
     queries: tuple[PreparedQuery, ...] | None = wire("Queries", default=None)
 
 
 class IndexedServiceDump(QueryMeta):
-    """Consul's `IndexedServiceDump`."""
+    """Reply of `Internal.GatewayServiceDump`."""
 
     dump: tuple[ServiceInfo, ...] | None = wire("Dump", default=None)
 
 
 class IndexedServiceList(QueryMeta):
-    """Consul's `IndexedServiceList`."""
+    """Reply of `Catalog.ServiceList`, `Internal.IntentionUpstreams` and `Internal.IntentionUpstreamsDestination`."""
 
     services: tuple[ServiceName, ...] | None = wire("Services", default=None)
 
 
 class IndexedServiceNodes(QueryMeta):
-    """Consul's `IndexedServiceNodes`."""
+    """Reply of `Catalog.ServiceNodes`."""
 
     service_nodes: tuple[ServiceNode, ...] | None = wire("ServiceNodes", default=None)
 
 
 class IndexedServices(QueryMeta):
-    """Consul's `IndexedServices`."""
+    """Reply of `Catalog.ListServices`."""
 
     services: Mapping[str, tuple[str, ...] | None] | None = wire("Services", default=None)
 
 
 class IndexedSessions(QueryMeta):
-    """Consul's `IndexedSessions`."""
+    """Reply of the methods that read or renew sessions."""
 
     sessions: tuple[Session, ...] | None = wire("Sessions", default=None)
 
 
 class KVSRequest(WriteRequest):
-    """Consul's `KVSRequest`."""
+    """Arguments of `KVS.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -255,7 +255,7 @@ class KVSRequest(WriteRequest):
 
 
 class KeyListRequest(QueryOptions):
-    """Consul's `KeyListRequest`."""
+    """Arguments of `KVS.ListKeys`."""
 
     datacenter: str = wire("Datacenter", default="")
     prefix: bytes = wire("Prefix", default=b"")
@@ -263,14 +263,14 @@ class KeyListRequest(QueryOptions):
 
 
 class KeyRequest(QueryOptions):
-    """Consul's `KeyRequest`."""
+    """Arguments of `KVS.Get` and `KVS.List`."""
 
     datacenter: str = wire("Datacenter", default="")
     key: bytes = wire("Key", default=b"")
 
 
 class KeyringRequest(QueryOptions):
-    """Consul's `KeyringRequest`."""
+    """Arguments of `Internal.KeyringOperation`."""
 
     operation: str = wire("Operation", default="")
     key: str = wire("Key", default="")
@@ -281,13 +281,13 @@ class KeyringRequest(QueryOptions):
 
 
 class KeyringResponses(QueryMeta):
-    """Consul's `KeyringResponses`."""
+    """Reply of `Internal.KeyringOperation`."""
 
     responses: tuple[KeyringResponse, ...] | None = wire("Responses", default=None)
 
 
 class NodeSpecificRequest(QueryOptions):
-    """Consul's `NodeSpecificRequest`."""
+    """Arguments of the reads that concern one node."""
 
     datacenter: str = wire("Datacenter", default="")
     node: str = wire("Node", default="")
@@ -295,7 +295,7 @@ class NodeSpecificRequest(QueryOptions):
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions):
-    """Consul's `PreparedQueryExecuteRemoteRequest`."""
+    """Arguments of `PreparedQuery.ExecuteRemote`."""
 
     datacenter: str = wire("Datacenter", default="")
     query: PreparedQuery = wire("Query", default=PreparedQuery())
@@ -304,7 +304,7 @@ class PreparedQueryExecuteRemoteRequest(QueryOptions):
 
 
 class PreparedQueryExecuteRequest(QueryOptions):
-    """Consul's `PreparedQueryExecuteRequest`."""
+    """Arguments of `PreparedQuery.Execute` and `PreparedQuery.Explain`."""
 
     datacenter: str = wire("Datacenter", default="")
     query_id_or_name: str = wire("QueryIDOrName", default="")
@@ -315,7 +315,7 @@ class PreparedQueryExecuteRequest(QueryOptions):
 
 
 class PreparedQueryExecuteResponse(QueryMeta):
-    """Consul's `PreparedQueryExecuteResponse`."""
+    """Reply of `PreparedQuery.Execute` and `PreparedQuery.ExecuteRemote`."""
 
     service: str = wire("Service", default="")
     nodes: tuple[CheckServiceNode, ...] | None = wire("Nodes", default=None)
@@ -327,13 +327,13 @@ class PreparedQueryExecuteResponse(QueryMeta):
 
 
 class PreparedQueryExplainResponse(QueryMeta):
-    """Consul's `PreparedQueryExplainResponse`."""
+    """Reply of `PreparedQuery.Explain`."""
 
     query: PreparedQuery = wire("Query", default=PreparedQuery())
 
 
 class PreparedQueryRequest(WriteRequest):
-    """Consul's `PreparedQueryRequest`."""
+    """Arguments of `PreparedQuery.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -341,14 +341,14 @@ class PreparedQueryRequest(WriteRequest):
 
 
 class PreparedQuerySpecificRequest(QueryOptions):
-    """Consul's `PreparedQuerySpecificRequest`."""
+    """Arguments of `PreparedQuery.Get`."""
 
     datacenter: str = wire("Datacenter", default="")
     query_id: str = wire("QueryID", default="")
 
 
 class RaftRemovePeerRequest(WriteRequest):
-    """Consul's `RaftRemovePeerRequest`."""
+    """Arguments of `Operator.RaftRemovePeerByAddress` and `Operator.RaftRemovePeerByID`."""
 
     datacenter: str = wire("Datacenter", default="")
     address: str = wire("Address", default="")
@@ -363,7 +363,7 @@ class TransferLeaderRequest(WriteRequest):
 
 
 class RegisterRequest(WriteRequest):
-    """Consul's `RegisterRequest`."""
+    """Arguments of `Catalog.Register`."""
 
     datacenter: str = wire("Datacenter", default="")
     id: str = wire("ID", default="")
@@ -381,7 +381,7 @@ class RegisterRequest(WriteRequest):
 
 
 class ServiceDumpRequest(QueryOptions):
-    """Consul's `ServiceDumpRequest`."""
+    """Arguments of `Internal.ServiceDump`."""
 
     datacenter: str = wire("Datacenter", default="")
     service_kind: str = wire("ServiceKind", default="")
@@ -390,7 +390,7 @@ class ServiceDumpRequest(QueryOptions):
 
 
 class ServiceSpecificRequest(QueryOptions):
-    """Consul's `ServiceSpecificRequest`."""
+    """Arguments of the reads that concern one service."""
 
     datacenter: str = wire("Datacenter", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
@@ -409,7 +409,7 @@ class ServiceSpecificRequest(QueryOptions):
 
 
 class SessionRequest(WriteRequest):
-    """Consul's `SessionRequest`."""
+    """Arguments of `Session.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -417,7 +417,7 @@ class SessionRequest(WriteRequest):
 
 
 class SessionSpecificRequest(QueryOptions):
-    """Consul's `SessionSpecificRequest`."""
+    """Arguments of `Session.Get`, `Session.List` and `Session.Renew`."""
 
     datacenter: str = wire("Datacenter", default="")
     session_id: str = wire("SessionID", default="")
@@ -425,7 +425,7 @@ class SessionSpecificRequest(QueryOptions):
 
 
 class SnapshotRequest(GoStruct):
-    """Consul's `SnapshotRequest`."""
+    """The header of a request to save or restore a snapshot."""
 
     datacenter: str = wire("Datacenter", default="")
     token: str = wire("Token", default="")
@@ -434,34 +434,34 @@ class SnapshotRequest(GoStruct):
 
 
 class SnapshotResponse(QueryMeta):
-    """Consul's `SnapshotResponse`."""
+    """The header of the reply to a `SnapshotRequest`; a saved archive follows it."""
 
     error: str = wire("Error", default="")
 
 
 class TxnReadRequest(QueryOptions):
-    """Consul's `TxnReadRequest`."""
+    """Arguments of `Txn.Read`."""
 
     datacenter: str = wire("Datacenter", default="")
     ops: tuple[TxnOp, ...] | None = wire("Ops", default=None)
 
 
 class TxnReadResponse(QueryMeta):
-    """Consul's `TxnReadResponse`."""
+    """Reply of `Txn.Read`."""
 
     results: tuple[TxnResult, ...] | None = wire("Results", default=None)
     errors: tuple[TxnError, ...] | None = wire("Errors", default=None)
 
 
 class TxnRequest(WriteRequest):
-    """Consul's `TxnRequest`."""
+    """Arguments of `Txn.Apply`."""
 
     datacenter: str = wire("Datacenter", default="")
     ops: tuple[TxnOp, ...] | None = wire("Ops", default=None)
 
 
 class TxnResponse(GoStruct, HoldsRows):
-    """Consul's `TxnResponse`."""
+    """Reply of `Txn.Apply`."""
 
     results: tuple[TxnResult, ...] | None = wire("Results", default=None)
     errors: tuple[TxnError, ...] | None = wire("Errors", default=None)

@@ -1,4 +1,4 @@
-"""What a definition of a service must be, by whatever way it came; and the service that it is. Pure.
+"""Validates a service definition, from a file or the API, and converts it to a service. Pure.
 
 `faults` finds everything that is wrong. What is said of a fault depends on the way in, so each has an `about` beside
 its text.

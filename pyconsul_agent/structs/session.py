@@ -6,14 +6,14 @@ from pyconsul_agent.structs.base import Duration, GoStruct, wire
 
 
 class ServiceCheck(GoStruct):
-    """Consul's `ServiceCheck`."""
+    """A service's check that a session depends on."""
 
     id: str = wire("ID", default="")
     namespace: str = wire("Namespace", default="")
 
 
 class Session(GoStruct):
-    """Consul's `Session`."""
+    """The holder of locks. It ends with its node, a critical check of its own, or its TTL."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")

@@ -1,4 +1,4 @@
-"""What a subscription to changes of health asks and tells (Consul's `pbsubscribe`)."""
+"""Requests and events of streaming health subscriptions (Consul's `pbsubscribe`)."""
 
 from __future__ import annotations
 

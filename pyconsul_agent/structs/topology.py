@@ -1,4 +1,4 @@
-"""Which services a service talks to, as the web UI draws it."""
+"""A service's upstreams and downstreams, as the web UI draws them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.requests import QueryMeta
 
 
 class ServiceTopology(GoStruct):
-    """Consul's `ServiceTopology`."""
+    """The upstreams and downstreams of a service, with the intentions' decision on each."""
 
     upstreams: tuple[CheckServiceNode, ...] | None = wire("Upstreams", default=None)
     downstreams: tuple[CheckServiceNode, ...] | None = wire("Downstreams", default=None)
@@ -24,7 +24,7 @@ class ServiceTopology(GoStruct):
 
 
 class IndexedServiceTopology(QueryMeta):
-    """Consul's `IndexedServiceTopology`."""
+    """Reply of `Internal.ServiceTopology`."""
 
     service_topology: ServiceTopology | None = wire("ServiceTopology", default=None)
     filtered_by_acls: bool = wire("FilteredByACLs", default=False)

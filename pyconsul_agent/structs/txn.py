@@ -12,21 +12,21 @@ from pyconsul_agent.structs.slices import HoldsValue
 
 
 class TxnKVOp(GoStruct):
-    """Consul's `TxnKVOp`."""
+    """A transaction's operation on a key."""
 
     verb: str = wire("Verb", default="")
     dir_ent: DirEntry = wire("DirEnt", default=DirEntry())
 
 
 class TxnNodeOp(GoStruct):
-    """Consul's `TxnNodeOp`."""
+    """A transaction's operation on a node."""
 
     verb: str = wire("Verb", default="")
     node: Node = wire("Node", default=Node())
 
 
 class TxnServiceOp(GoStruct):
-    """Consul's `TxnServiceOp`."""
+    """A transaction's operation on an instance."""
 
     verb: str = wire("Verb", default="")
     node: str = wire("Node", default="")
@@ -34,21 +34,21 @@ class TxnServiceOp(GoStruct):
 
 
 class TxnCheckOp(GoStruct):
-    """Consul's `TxnCheckOp`."""
+    """A transaction's operation on a check."""
 
     verb: str = wire("Verb", default="")
     check: HealthCheck = wire("Check", default=HealthCheck())
 
 
 class TxnSessionOp(GoStruct):
-    """Consul's `TxnSessionOp`."""
+    """A transaction's operation on a session."""
 
     verb: str = wire("Verb", default="")
     session: Session = wire("Session", default=Session())
 
 
 class TxnIntentionOp(GoStruct):
-    """Consul's `TxnIntentionOp`."""
+    """A transaction's operation on an intention."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -58,7 +58,7 @@ class TxnIntentionOp(GoStruct):
 
 
 class TxnOp(GoStruct):
-    """Consul's `TxnOp`."""
+    """One operation of a transaction; one of its fields is set."""
 
     kv: TxnKVOp | None = wire("KV", default=None)
     node: TxnNodeOp | None = wire("Node", default=None)
@@ -69,7 +69,7 @@ class TxnOp(GoStruct):
 
 
 class TxnResult(GoStruct, HoldsValue):
-    """Consul's `TxnResult`."""
+    """One row that a transaction returns; one of its fields is set."""
 
     kv: DirEntry | None = wire("KV", default=None, json_omit=True)
     node: Node | None = wire("Node", default=None, json_omit=True)
@@ -83,7 +83,7 @@ class TxnResult(GoStruct, HoldsValue):
 
 
 class TxnError(GoStruct):
-    """Consul's `TxnError`."""
+    """Why the operation at `op_index` failed."""
 
     op_index: int = wire("OpIndex", default=0)
     what: str = wire("What", default="")

@@ -1,4 +1,4 @@
-"""The table of what works under Consul and is refused here.
+"""The table of Consul's features that are refused here.
 
 The code that refuses takes its words from a row, and `migrate check` prints the row's effect, so neither knows of
 something that the other does not. A new refusal is a row here and its finder in `state/migration.py`.

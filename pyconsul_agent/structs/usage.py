@@ -9,13 +9,13 @@ from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta
 
 
 class OperatorUsageRequest(DCSpecificRequest):
-    """Consul's `OperatorUsageRequest`."""
+    """Arguments of `Operator.Usage`."""
 
     all_datacenters: bool = wire("Global", default=False)
 
 
 class ServiceUsage(GoStruct):
-    """Consul's `ServiceUsage`."""
+    """The counts of one datacenter's nodes, services and instances."""
 
     services: int = wire("Services", default=0)
     service_instances: int = wire("ServiceInstances", default=0)
@@ -31,7 +31,7 @@ class Usage(QueryMeta):
 
 
 class HealthSummary(GoStruct):
-    """Consul's `HealthSummary`."""
+    """The counts by status under one name."""
 
     name: str = wire("Name", default="", json_omit=True)
     total: int = wire("Total", default=0)
@@ -41,7 +41,7 @@ class HealthSummary(GoStruct):
 
 
 class CatalogSummary(GoStruct):
-    """Consul's `CatalogSummary`."""
+    """The health of nodes, services and checks, as counts."""
 
     nodes: tuple[HealthSummary, ...] | None = wire("Nodes", default=None)
     services: tuple[HealthSummary, ...] | None = wire("Services", default=None)

@@ -12,14 +12,14 @@ VIRTUAL_TAG = "consul-virtual"
 
 
 class PeeredServiceName(GoStruct):
-    """Consul's `PeeredServiceName`."""
+    """A service's name, and the peer that it was imported from, if any."""
 
     service_name: ServiceName = wire("ServiceName", default=ServiceName())
     peer: str = wire("Peer", default="")
 
 
 class ServiceVirtualIP(GoStruct):
-    """Consul's `ServiceVirtualIP`."""
+    """The virtual IP of a service, and the addresses that were assigned to it by hand."""
 
     service: PeeredServiceName = wire("Service", default=PeeredServiceName())
     ip: bytes = wire("IP", default=b"")
@@ -36,14 +36,14 @@ class FreeVirtualIP(GoStruct):
 
 
 class ManualIPsRequest(DCSpecificRequest):
-    """Consul's `AssignServiceManualVIPsRequest`."""
+    """Arguments of `Internal.AssignManualServiceVIPs` (Consul's `AssignServiceManualVIPsRequest`)."""
 
     service: str = wire("Service", default="")
     addresses: tuple[str, ...] | None = wire("ManualVIPs", default=None)
 
 
 class ManualIPsResponse(GoStruct):
-    """Consul's `AssignServiceManualVIPsResponse`."""
+    """Reply of `Internal.AssignManualServiceVIPs` (Consul's `AssignServiceManualVIPsResponse`)."""
 
     found: bool = wire("Found", default=False)
     unassigned_from: tuple[PeeredServiceName, ...] | None = wire("UnassignedFrom", default=None)

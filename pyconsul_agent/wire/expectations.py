@@ -1,4 +1,4 @@
-"""Expectations of HTTP checks: which ones can be used, and which of them an answer fails. Pure."""
+"""Validates the expectations of HTTP checks, and finds those that a response fails. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agents that run external checks and the servers agree on: marks, keys, and an agent's report. Pure.
+"""The node metadata, keys and reports that servers share with the agents that run external checks. Pure.
 
 An agent holds `PREFIX + name` with a session, and keeps its report in `REPORTS + name`, which outlives the session.
 Both are ordinary keys, so every server applies them. A report names checks by digests: reading it takes no right to

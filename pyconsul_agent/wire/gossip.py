@@ -1,4 +1,4 @@
-"""The messages of memberlist: what agents say to each other on ports 8301 and 8302, before serf is spoken.
+"""Encodes and decodes memberlist's messages, the layer below serf on ports 8301 and 8302.
 
 One message is a type byte and a msgpack map of Go field names in bytewise order (a user message: the type byte and raw
 bytes). This module only knows shapes; wrappers of packets are in `gossip_packet`, of streams in `gossip_stream`, and

@@ -1,4 +1,4 @@
-"""Errors in the words of Consul 1.16.4.
+"""Rewrites error texts to those of Consul 1.16.4.
 
 Handlers and endpoints have the texts of 1.10.11. Where a later version differs only in words, they are changed as they
 leave: over HTTP, and over RPC, since an agent of Consul passes a server's text on. Changing a text twice does no harm.

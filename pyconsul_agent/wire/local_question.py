@@ -1,4 +1,4 @@
-"""A question to the local network, "is one of these servers here?", and its answer.
+"""The datagrams that ask the local network for known servers, and that answer.
 
     question: "pcq1" nonce[16] proof[16]...        answer: "pca1" nonce[16] proof[16] port[2] host
 

@@ -1,4 +1,4 @@
-"""Passwords and tokens taken out of text that others will read: outputs of checks, logs, settings, debug archives."""
+"""Redacts passwords and tokens in text that others will read: outputs of checks, logs, settings, debug archives."""
 
 from __future__ import annotations
 

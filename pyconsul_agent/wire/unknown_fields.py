@@ -1,4 +1,4 @@
-"""Which fields a message sets that our structs do not have. Decoders skip them; a writer must not do so silently."""
+"""Finds the fields of a message that our structs do not have. Decoders skip them; a writer must not do so silently."""
 
 from __future__ import annotations
 

@@ -122,7 +122,7 @@ class Resource(Record):
 
 
 class DeltaResponse(Record):
-    """Envoy's `DeltaDiscoveryResponse`."""
+    """The changed and the removed resources of one type (Envoy's `DeltaDiscoveryResponse`)."""
 
     type_url: str
     nonce: str
