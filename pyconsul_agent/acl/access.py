@@ -1,4 +1,4 @@
-"""How an RPC method or an HTTP route declares what it asks of its caller, so that one place can enforce it.
+"""Declarations of the ACL permissions that an RPC method or HTTP route requires, and their enforcement.
 
 ::
 

@@ -1,4 +1,4 @@
-"""From the rules of several policies to yes or no.
+"""The ACL authorizer: merges the rules of several policies and decides whether an access is allowed.
 
 For a name counts its exact rule, else the longest prefix rule that fits, else the default policy; that one level
 decides. Policies are merged before: rules of the same kind, form and name become one, in the order deny, write, list,

@@ -1,4 +1,7 @@
-"""Envoy's own JSON in registrations and config entries. It runs with the proxy's keys, so it takes `mesh:write`."""
+"""Requires `mesh:write` for raw Envoy JSON in registrations and config entries.
+
+Such JSON runs with the proxy's keys.
+"""
 
 from __future__ import annotations
 

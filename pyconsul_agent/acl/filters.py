@@ -1,4 +1,4 @@
-"""What a reply may tell its caller: rows without the right to read them vanish, and secrets are hidden.
+"""ACL filters of replies: they drop the rows that the caller may not read, and redact secrets.
 
 Reads leave hidden rows out at their source (`server/acl/view.py`); this is the last check of every reply, and the only
 one of what is computed from the whole state: results of writes, topologies, federation states.

@@ -1,4 +1,4 @@
-"""Identities and templated policies of tokens and roles: what they may be, and one of each."""
+"""Validates and deduplicates the service and node identities and templated policies of tokens and roles."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may have a large request decoded.
+"""Request size limits by ACL permission.
 
 The names that a request is judged by are inside it, and decoding many small objects takes seconds. So a large request
 is decoded only for a token that holds, on any name at all, one of the permissions that its method or route asks for.

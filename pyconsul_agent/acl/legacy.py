@@ -1,4 +1,4 @@
-"""Rules in the form in which servers send them to agents that resolve tokens as before 1.4."""
+"""Converts ACL rules to the wire struct for agents that resolve tokens as before Consul 1.4."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every RPC method asks of its caller. A method that is not here cannot be offered.
+"""The table of ACL permissions that each RPC method requires. A method that is not here cannot be offered.
 
 Source: Consul 1.10.11, measured request by request. The HTTP routes that call them declare nothing of their own; those
 that an agent answers itself do, in the same words (`access`).

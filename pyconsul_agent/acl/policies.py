@@ -1,4 +1,4 @@
-"""From a token to what it allows: the policies that count for it, and one authorizer for all who have the same ones."""
+"""Collects the policies that apply to a token, and caches one authorizer for each distinct set of them."""
 
 from __future__ import annotations
 

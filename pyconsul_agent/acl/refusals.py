@@ -1,4 +1,4 @@
-"""Refusals that name the missing permission, as Consul's do since 1.12."""
+"""ACL refusals whose texts name the missing permission, as Consul's do since 1.12."""
 
 from __future__ import annotations
 

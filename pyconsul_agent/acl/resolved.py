@@ -1,4 +1,4 @@
-"""Who asks: a secret as it was resolved, and what every resolver of secrets offers."""
+"""`ResolvedToken`, a caller's ACL token with its authorizer, and the protocol of token resolvers."""
 
 from __future__ import annotations
 

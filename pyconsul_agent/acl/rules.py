@@ -1,4 +1,4 @@
-"""The rule language of ACLs: a policy's text, in HCL or JSON, to its rules as written.
+"""The parser of ACL policies: from HCL or JSON to the rules as written.
 
 ::
 

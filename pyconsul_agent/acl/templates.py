@@ -1,4 +1,4 @@
-"""Rules that are made up from a name: those of service and node identities, and the built-in templated policies.
+"""ACL rule templates: those of service and node identities, and the built-in templated policies.
 
 A template says in Go's notation where the name goes, `{{.Name}}`, because clients see it so.
 """

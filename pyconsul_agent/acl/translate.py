@@ -1,4 +1,4 @@
-"""Rules of tokens of before 1.4 in today's words: every kind meant a prefix, so `key` becomes `key_prefix`.
+"""Translates ACL rules of before 1.4 to today's syntax: every kind meant a prefix, so `key` becomes `key_prefix`.
 
 The result is laid out as Consul does it: a block a line, two spaces in, a blank line between blocks, comments kept.
 """

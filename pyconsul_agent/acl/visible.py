@@ -1,4 +1,4 @@
-"""Who sees a row of the catalog, of configuration, of queries, of a transaction's results."""
+"""ACL visibility of single rows: of the catalog, config entries, queries and transaction results."""
 
 from __future__ import annotations
 

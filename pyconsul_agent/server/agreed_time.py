@@ -1,4 +1,7 @@
-"""The time by which a leader deletes what has ended. One wrong clock must not delete a token or a CA root for good."""
+"""A wall clock checked against the other servers', by which a leader deletes what has expired.
+
+One wrong clock must not delete a token or a CA root for good.
+"""
 
 from __future__ import annotations
 

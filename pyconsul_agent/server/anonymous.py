@@ -1,4 +1,4 @@
-"""What agents may call that have no certificate yet (first byte 7): to ask for one, and nothing else."""
+"""The RPC service for agents without a certificate (first byte 7): they may ask for one, and nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads that wait: run a query, and run it again when what it looked at has changed, until its index has passed.
+"""Blocking queries: runs a read again whenever its rows change, until its index passes the requested one.
 
 The rules are those of Consul 1.10 (`docs/internals/rpc.md#blocking-queries`). Nothing here knows what is read.
 """

@@ -1,4 +1,4 @@
-"""Making the first configuration when enough servers are there (`-bootstrap-expect`).
+"""Bootstraps the first raft configuration once enough servers are there (`-bootstrap-expect`).
 
 Runs at each join or update of a server in the LAN pool until it has succeeded or found that there is nothing to do.
 """

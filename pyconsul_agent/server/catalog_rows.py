@@ -1,4 +1,4 @@
-"""The plain reads (`agent.plain_reads`) that DNS makes, answered from the rows: a node, the instances of a service.
+"""Serves DNS's fast path (`agent.plain_reads`) straight from the catalog's rows: a node, a service's instances.
 
 Implements `interfaces.dns.direct.Rows`. Rights and metrics are those of `Catalog.NodeServices` and
 `Health.ServiceNodes`; every refusal is left to these endpoints.

@@ -1,4 +1,4 @@
-"""What a server node is told by the configuration. Durations in seconds."""
+"""The settings of a server node. Durations in seconds."""
 
 from __future__ import annotations
 

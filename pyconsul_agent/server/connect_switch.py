@@ -1,4 +1,4 @@
-"""Whether Connect is on at this server."""
+"""Decides whether Connect is enabled on this server."""
 
 from __future__ import annotations
 

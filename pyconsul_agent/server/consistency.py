@@ -1,4 +1,6 @@
-"""Where a read is proven to be current (promise P3): nobody else asks raft for a round on behalf of a read.
+"""Read consistency: proves that a read is current, by the leader's lease or a quorum round (promise P3).
+
+Nobody else asks raft for a round on behalf of a read.
 
 * A stale read needs no proof.
 * A default read is computed first and proven afterwards, which costs nothing while the leader's lease holds; without

@@ -1,4 +1,4 @@
-"""What everything else in a server is made of: its state, its place in raft, the pools of gossip, and the way out."""
+"""`Core`, the base of a server's other parts: its state store, raft node, gossip pools and outgoing connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agent and its interfaces see of a server."""
+"""A server's implementation of `Delegate`, through which the agent and its interfaces use it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""How a server leaves its cluster, in Consul's order. Nothing here fails: what cannot be done in order is logged."""
+"""A server's graceful leave of its cluster, in Consul's order.
+
+Nothing here fails: what cannot be done in order is logged.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why is there no leader? Who was expected, who is known, who refused and why, in one line and as data.
+"""Explains why there is no leader, in one line and as data: the expected and known servers, and refused votes.
 
 `diagnose` is pure: it reads what raft, gossip and the bootstrapper know at this moment.
 """

@@ -1,4 +1,4 @@
-"""Which server answers a call, and on what terms (docs/internals/rpc.md#forwarding).
+"""Dispatches an RPC to a local endpoint, the leader or another datacenter (docs/internals/rpc.md#forwarding).
 
 Every call of a server goes through here, those that came over the network (`serve`) and those of its own agent
 (`call`). The order of decisions is Consul's: other datacenter, stale read, leader here, leader elsewhere, wait for a

@@ -1,4 +1,4 @@
-"""Why servers of this datacenter may come to hold different states, or already do.
+"""Reports why servers of this datacenter may come to hold different states, or already do.
 
 See docs/reference/versions.md#unknown-data.
 """

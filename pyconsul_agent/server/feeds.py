@@ -1,4 +1,4 @@
-"""What subscribers are told: per topic and service a view of the store, and the events that led to it.
+"""The event feeds of streaming subscriptions: per topic and service, a view of the store and its recent events.
 
 A feed updates its view when the store says that something it looked at has changed, and tells the differences as
 one event. What it has told lately is kept, for those who come back with an index and for slow readers; each reader

@@ -1,4 +1,4 @@
-"""Passing calls on to the server that can answer them: the leader, or a server of another datacenter.
+"""Forwards RPCs to the server that can answer them: the leader, or a server of another datacenter.
 
 Bodies go through unchanged, so a newer caller's unknown fields reach a newer server. Who the servers are is asked of
 `ServerLookup`, which gossip gives.

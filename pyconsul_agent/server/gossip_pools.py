@@ -1,4 +1,4 @@
-"""The two pools of gossip that a server is in: all agents of its datacenter, and the servers of all datacenters."""
+"""Creates a server's two gossip pools: LAN (its datacenter's agents) and WAN (the servers of all datacenters)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls of later agents that would mean something else without the fields that we do not know are refused."""
+"""Refuses RPCs of later Consul agents that would mean something else without the fields that we do not know."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The numbers of a server that are read now and then rather than counted: gauges of raft, members and state."""
+"""A server's periodically sampled metrics: gauges of raft, members and state."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class RaftFacts(Protocol):
 
 
 class ServerMeasures:
-    """Reads them; `read` is called once in an interval."""
+    """Samples the gauges; `read` is called once in an interval."""
 
     def __init__(
         self,

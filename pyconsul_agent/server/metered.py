@@ -1,4 +1,4 @@
-"""Dispatch and endpoints with a meter in front: calls are counted and timed here, so that neither knows of metrics."""
+"""Wraps the dispatcher and the endpoints to count and time RPCs, so that neither knows of metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server: its parts, wired, and the order in which they start and stop. What they decide is theirs."""
+"""`ServerNode`: wires a server's parts, and starts and stops them in order. What they decide is theirs."""
 
 from __future__ import annotations
 

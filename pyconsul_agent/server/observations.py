@@ -1,4 +1,4 @@
-"""What only a server can observe for the findings: the other servers, its journal, and what the state tells."""
+"""A server's own inputs to the diagnostic findings: the other servers, its journal, and the state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Plain reads at a server, of its own agent and of others. Implements `agent.plain_reads.Reads`."""
+"""The fast path for simple reads at a server, for its own agent and for others.
+
+Implements `agent.plain_reads.Reads`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plain writes at a server. Implements `agent.plain_writes.Writes`."""
+"""The fast path for simple KV writes at a server. Implements `agent.plain_writes.Writes`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server makes of gossip: who the servers are, when to bootstrap, whom to reconcile, which events to hand on."""
+"""Handles a server's gossip events: tracks the servers, triggers bootstrap and reconciliation, hands events on."""
 
 from __future__ import annotations
 

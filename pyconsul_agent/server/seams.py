@@ -1,4 +1,4 @@
-"""The narrow things that endpoints and leader duties need of the rest of a server."""
+"""The protocols through which endpoints and leader duties use the rest of a server."""
 
 from __future__ import annotations
 

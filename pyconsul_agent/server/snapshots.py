@@ -1,4 +1,4 @@
-"""Saving and restoring the whole state: what a server answers to snapshot requests (docs/internals/rpc.md, byte 5).
+"""Serves the requests that save and restore a snapshot of the whole state (docs/internals/rpc.md, byte 5).
 
 The order of decisions is Consul's: other datacenter, leader, then the operation here. There is no waiting for a leader.
 An archive is judged to its last byte, and its state kept in a scratch file, before anything is touched.

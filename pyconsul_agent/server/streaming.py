@@ -1,4 +1,4 @@
-"""gRPC on a server: the connections of callers, what they may call, and calls to other datacenters.
+"""gRPC on a server: incoming connections, the methods offered, and calls to other datacenters.
 
 HTTP/2 is imported when the first such connection comes: most servers of this make start without ever needing it.
 """

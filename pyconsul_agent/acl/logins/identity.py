@@ -1,4 +1,4 @@
-"""Who logs in, as an auth method knows it, and the rights that binding rules make of that."""
+"""The identity that an auth method gives a login, and the binding rules that turn it into rights."""
 
 from __future__ import annotations
 

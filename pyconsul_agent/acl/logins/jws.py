@@ -1,4 +1,6 @@
-"""Signed tokens (RFC 7515), and the keys that vouch for them. Raises ValueError with go-jose's words.
+"""Parses signed tokens (JWS, RFC 7515) and public keys, and verifies signatures.
+
+Raises ValueError with go-jose's words.
 
 A key says itself which algorithms are its own, so a token cannot choose another use of it; `none` and shared secrets
 are no algorithms here.

@@ -1,4 +1,4 @@
-"""Auth methods of type `jwt`: what may be configured, what is asked of a token's claims, and who it then is. Pure.
+"""Auth methods of type `jwt`: validates their configuration and a token's claims, and derives the identity. Pure.
 
 Texts and the order of questions are Consul's.
 """

@@ -1,4 +1,4 @@
-"""Who may write what into the catalog: it depends on what is there already. Raises PermissionDenied or RPCError."""
+"""ACL checks for catalog writes, which depend on what is registered already. Raises PermissionDenied or RPCError."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The access control that a server's configuration asks for."""
+"""Chooses a server's access control by its configuration: with ACLs or without."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Access control of a server whose ACLs are on, put together."""
+"""Assembles the access control of a server whose ACLs are on."""
 
 from __future__ import annotations
 

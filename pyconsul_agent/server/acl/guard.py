@@ -1,4 +1,8 @@
-"""Where access is enforced: before and after every endpoint, and nowhere else.
+"""Enforces ACLs around every RPC endpoint: permissions before it runs, filters on its reply.
+
+Checks that depend on stored rows are made by the endpoints (`server.acl.catalog`, `server.acl.txn`). The fast paths
+that skip the endpoints ask the authorizer themselves: `server.plain_reads`, `server.plain_writes` and
+`server.catalog_rows`.
 
 The dispatcher hands each of its endpoints to a guard, and runs what it gets back. What a method asks of its callers is
 looked up then: one that declares nothing cannot be offered.

@@ -1,4 +1,4 @@
-"""Access control of one server: who resolves secrets, who guards endpoints, and what is only there with ACLs on."""
+"""`AccessControl`: a server's token resolver, its guard of endpoints, and the parts that exist only with ACLs on."""
 
 from __future__ import annotations
 

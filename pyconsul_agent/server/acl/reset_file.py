@@ -1,4 +1,4 @@
-"""The file by which an operator who has lost all tokens allows one more bootstrap: it holds the last one's index."""
+"""The ACL bootstrap reset file: with the last bootstrap's index in it, an operator without tokens gets one more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a secret to what it allows, on a server: its own tables say it, except in a datacenter that has no tokens.
+"""A server's ACL token resolver: by its own tables, or by the primary's in a datacenter that has no tokens.
 
 What was found is kept by secret until a table of ACLs changes, so a known token costs one look into a dict.
 """
@@ -69,7 +69,7 @@ class Primary(NamedTuple):
 
 
 class ServerTokens:
-    """Implements `acl.resolved.TokenResolver`."""
+    """Resolves secrets on a server, and caches the results. Implements `acl.resolved.TokenResolver`."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Who may run which operations of a transaction: each asks for what its single form asks for, before any is run."""
+"""ACL checks for transactions: each operation needs the permissions of its single form, before any is run."""
 
 from __future__ import annotations
 

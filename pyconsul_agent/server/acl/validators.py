@@ -1,4 +1,4 @@
-"""Who judges the credentials of an auth method: made of its configuration, and kept while that is the same."""
+"""Validators of login credentials: one for each auth method, kept while its configuration is the same."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Validator(Protocol):
 
 
 class Validators:
-    """All of them, by auth method."""
+    """Makes and caches the validator of each auth method."""
 
     def __init__(self, web: Web, clock: Clock) -> None:
         self._web = web

@@ -1,4 +1,4 @@
-"""How auth methods ask the servers of others: who publishes keys, who reviews tokens."""
+"""The protocol of the HTTP client with which auth methods fetch published keys and have tokens reviewed."""
 
 from __future__ import annotations
 

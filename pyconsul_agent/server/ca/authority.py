@@ -1,4 +1,4 @@
-"""The life of a datacenter's CA on its leader: creation, rotation of the root, renewal of the intermediate.
+"""Manages a datacenter's Connect CA on its leader: creation, rotation of the root, renewal of the intermediate.
 
 In the primary datacenter the provider has the root. Other datacenters copy it, and sign with an intermediate of it.
 """

@@ -1,4 +1,7 @@
-"""When the leader creates and tends Connect's CA. The code that makes certificates is loaded with the first need."""
+"""The leader duty that creates and maintains Connect's CA.
+
+The code that makes certificates is loaded with the first need.
+"""
 
 from __future__ import annotations
 

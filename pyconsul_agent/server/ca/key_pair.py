@@ -1,4 +1,4 @@
-"""The certificate and private key of an `inline-certificate` entry."""
+"""Validates the certificate and private key of an `inline-certificate` entry."""
 
 from __future__ import annotations
 

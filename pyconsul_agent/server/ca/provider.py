@@ -1,4 +1,4 @@
-"""What the CA asks of whoever holds its keys. Texts are PEM."""
+"""The protocol of CA providers, which hold the CA's keys. Texts are PEM."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests for certificates on the leader: who may have which, and how many at a time."""
+"""Signs certificate requests on the leader, after authorizing and limiting them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Catalog.*: registrations, and what is registered."""
+"""Catalog.*: registers, deregisters and lists nodes and services."""
 
 from __future__ import annotations
 

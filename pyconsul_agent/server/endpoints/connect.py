@@ -1,4 +1,4 @@
-"""DiscoveryChain.* and ConnectCA.*: who can be reached how, and whom to trust.
+"""DiscoveryChain.* and ConnectCA.*: compiled discovery chains, and the certificate authority.
 
 Without `connect.enabled` every method answers that it is disabled, as in the original.
 """
@@ -45,7 +45,7 @@ def _enabled(ca: CADuty | None) -> CADuty:
 
 
 class DiscoveryChains(StoreFamily):
-    """Reads only."""
+    """Compiles a service's discovery chain on request."""
 
     def __init__(self, store: Store, blocking: Blocking, *, datacenter: str, ca: Callable[[], CADuty | None]) -> None:
         super().__init__(store, blocking)

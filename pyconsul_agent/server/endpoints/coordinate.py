@@ -1,4 +1,4 @@
-"""Coordinate.*: where nodes are in the network. Updates are gathered and written in batches by the leader."""
+"""Coordinate.*: the network coordinates of nodes. Updates are gathered and written in batches by the leader."""
 
 from __future__ import annotations
 

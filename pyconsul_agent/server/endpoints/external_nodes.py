@@ -1,4 +1,6 @@
-"""Writes to nodes without an agent, in a datacenter that runs their checks: none may end a check unnoticed.
+"""Guards catalog writes to nodes without an agent, so that none stops an external check unnoticed.
+
+This applies in a datacenter that runs their checks.
 
 The leader decides before the write enters the log, so every server applies the same.
 """

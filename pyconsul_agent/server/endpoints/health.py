@@ -39,7 +39,7 @@ HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
 
 
 class Health(StoreFamily):
-    """Reads only."""
+    """Reads checks by node, service or status, and instances with their checks."""
 
     def __init__(self, store: Store, blocking: Blocking, near: Near) -> None:
         super().__init__(store, blocking)

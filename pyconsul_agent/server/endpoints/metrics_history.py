@@ -10,7 +10,7 @@ from pyconsul_agent.telemetry.recorder import Recorder
 
 
 class RecordedMetrics(Family):
-    """Reads only."""
+    """Serves the metrics that this server has recorded."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder

@@ -1,4 +1,4 @@
-"""What Consul's agents ask about cluster peering for each proxy, whether or not there is a peering.
+"""The cluster peering RPCs that Consul's agents make for each proxy, whether or not there is a peering.
 
 Peerings and trust bundles are answered as a leader of Consul has left them. Nothing is exported or imported.
 """
@@ -18,7 +18,7 @@ OPAQUE = "opaque"
 
 
 class Peerings(StoreFamily):
-    """Reads only."""
+    """Reads stored peerings and trust bundles, and answers the other calls with empty lists."""
 
     @serves(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
     @serves(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)

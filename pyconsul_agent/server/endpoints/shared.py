@@ -1,4 +1,4 @@
-"""What endpoints have in common: proposing a command, filtering, distances, and UUIDs as Go has them."""
+"""Helpers of the endpoints: proposing a command, filtering, distances, and UUIDs as Go has them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Status.*: what peers and agents ask to learn who leads. Never forwarded to the leader."""
+"""Status.*: the RPCs by which peers and agents learn the leader and the state of raft.
+
+Never forwarded to the leader.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Topology(StoreFamily):
-    """Reads only."""
+    """Reads the upstreams and downstreams of services, and the intentions of gateways."""
 
     def __init__(
         self, store: Store, blocking: Blocking, *, ca: Callable[[], CADuty | None], datacenter: str, default_allow: bool

@@ -21,7 +21,7 @@ NATIVE = "connect-native"
 
 
 class UsageOperator(StoreFamily):
-    """Reads only. `others` names the other datacenters."""
+    """Counts nodes, services and instances. `others` names the other datacenters."""
 
     def __init__(
         self, store: Store, blocking: Blocking, datacenter: str, others: Callable[[], Sequence[str]], remote: Remote

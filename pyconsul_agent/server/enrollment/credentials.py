@@ -1,4 +1,4 @@
-"""Credentials for what cannot enroll: a Consul client agent, or a remote user of HTTPS. The leader answers.
+"""Issues credentials to those that cannot enroll: a Consul client agent, or a remote user of HTTPS. The leader answers.
 
 Their holder follows no rotation, so they end at their date, or when a secret in them is replaced.
 """

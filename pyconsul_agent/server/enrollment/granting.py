@@ -1,4 +1,4 @@
-"""The answers to machines that show no certificate (first byte 7): a greeting for anybody, a grant for a proven key."""
+"""The enrollment RPCs without a certificate (first byte 7): a greeting for anybody, credentials for a proven key."""
 
 from __future__ import annotations
 

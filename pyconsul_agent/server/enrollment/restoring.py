@@ -1,4 +1,4 @@
-"""`-init -restore` below the agent: what an archive says of its cluster, the trust after it, and raft's first state."""
+"""The server's part of `-init -restore`: reads an archive's cluster, derives the new trust and raft's first state."""
 
 from __future__ import annotations
 

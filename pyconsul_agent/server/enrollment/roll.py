@@ -1,4 +1,4 @@
-"""The leader's changes to the roll of machines, one at a time, each from a state that is complete."""
+"""The leader's changes to the list of enrolled machines, one at a time, each from a state that is complete."""
 
 from __future__ import annotations
 

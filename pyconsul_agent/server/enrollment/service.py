@@ -1,4 +1,4 @@
-"""Enrollment in a server: its parts, wired, and what the server does for them all the time."""
+"""Wires a server's enrollment parts, and runs their background work."""
 
 from __future__ import annotations
 

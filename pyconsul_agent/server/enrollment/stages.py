@@ -1,4 +1,7 @@
-"""The trust from stage to stage of a rotation. Generations are counted where it is published."""
+"""The stages of a key or CA rotation, as transitions of the cluster's trust record.
+
+Generations are counted where the record is published.
+"""
 
 from __future__ import annotations
 

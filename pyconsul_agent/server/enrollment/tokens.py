@@ -1,4 +1,4 @@
-"""The ACL tokens that enrollment makes: a function of the trust and the machines, which the leader makes true."""
+"""Enrollment's ACL tokens: the leader keeps them in line with the trust record and the enrolled machines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an update changed in a registration, a config entry or an ACL object, as the JSON of `Fields`. Pure."""
+"""Field-level diffs of an updated registration, config entry or ACL object, as the JSON of `Fields`. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The journal in the life of a server."""
+"""Starts and stops a server's journal of changes, together with raft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the journal knows beside its rows: which history an index belongs to, and which values it may keep. Pure."""
+"""The journal's metadata: the raft term ("history") that an index belongs to, and which values may be kept. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One answer from the journal: the changes that were asked for and that the caller may see, up to a limit.
+"""Reads one page of the journal: the changes that were asked for and that the caller may see, up to a limit.
 
 Hidden rows are passed over before anything is counted, so no limit, position or wait tells of them.
 """

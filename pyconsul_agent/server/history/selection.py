@@ -1,4 +1,4 @@
-"""Which rows a request means and its caller may see, and what the caller gets of them. Pure."""
+"""Selects the journal's rows by request and by ACL, and decides what the caller gets of each. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a leader does for ACLs: the built-in rows, the end of tokens, and today's form for tokens of before 1.4."""
+"""The leader's ACL duties: built-in rows, deletion of expired tokens, and upgrade of tokens of before 1.4."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A secondary datacenter's copy of the primary's policies and roles, and of its tokens where that is wanted.
+"""ACL replication: a secondary datacenter copies the primary's policies and roles, and its tokens if configured.
 
 Each kind is copied by a task of its own: wait until the primary's list has changed, compare it with what is here,
 fetch the differences, delete, write. After a failure everything is compared anew.

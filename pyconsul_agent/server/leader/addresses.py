@@ -1,4 +1,4 @@
-"""Where the servers of the raft configuration are now: gossip's word against what the configuration says.
+"""Finds the servers whose address in gossip differs from that in the raft configuration.
 
 Raft dials a server where gossip sees it. The address in the configuration is what remains after a restart of all, and
 what `/v1/status/peers` shows; a leader that finds it outdated takes that for a move, never for another server.

@@ -1,4 +1,4 @@
-"""Which duties a leader has, in which order, and what it writes first where the state lacks what was configured."""
+"""Assembles a leader's duties in order, and its first writes of configured values that the state lacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A new leader writes the config entries of its configuration (`config_entries.bootstrap`) that are not there yet."""
+"""Writes the missing config entries of `config_entries.bootstrap` when a server becomes leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leader of a secondary datacenter keeps its config entries, and so its intentions, equal to the primary's."""
+"""Config entry replication: a secondary datacenter's leader copies the primary's entries, intentions included."""
 
 from __future__ import annotations
 

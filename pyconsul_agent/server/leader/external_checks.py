@@ -1,4 +1,7 @@
-"""External checks that nobody runs turn critical. The leader does it, since it needs neither a runner nor a token."""
+"""Marks external checks critical when no agent runs them.
+
+The leader does it, since it needs neither a runner nor a token.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ OPERATIONS_MAX = 32
 
 
 class UnattendedChecks:
-    """For one term of leadership."""
+    """Looks for external checks without a runner, during one term of leadership."""
 
     def __init__(self, store: Store, proposer: Proposer, gate: VersionGate, now: Callable[[], float], log: Log) -> None:
         self._store = store

@@ -1,4 +1,4 @@
-"""A leader switches on the rules of the state that later versions have, once every server presents such a version."""
+"""Feature gates: the leader enables later versions' state rules once every server presents such a version."""
 
 from __future__ import annotations
 

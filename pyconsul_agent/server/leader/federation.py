@@ -1,4 +1,4 @@
-"""Federation states: a leader tells its datacenter's mesh gateways to the primary, and brings home what that one knows.
+"""Federation states: a leader reports its datacenter's mesh gateways to the primary, and copies those of others.
 
 Three duties (docs/internals/raft.md#leader-duties). `tell` compares the stored state of this datacenter with the mesh
 gateways of its catalog, and has it written in the primary when they differ; so each datacenter has a state as soon as

@@ -1,4 +1,4 @@
-"""A leader with Connect moves intentions to where they are kept since 1.9: into config entries."""
+"""Migrates legacy intentions into config entries, where they are kept since 1.9; done by a leader with Connect."""
 
 from __future__ import annotations
 

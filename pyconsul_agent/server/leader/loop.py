@@ -1,4 +1,4 @@
-"""What a server does while it leads, from gaining to losing leadership (docs/internals/raft.md#leader-duties).
+"""The leader loop: runs the duties from gaining to losing leadership (docs/internals/raft.md#leader-duties).
 
 Barrier, then once: establish (autopilot's configuration, timers); then reconcile; then wait for a member event, a
 minute, or the end. Consistent reads are allowed only once the duties are established.

@@ -1,4 +1,6 @@
-"""Sessions that nobody renews end. Only the leader counts; a new leader gives every session its full time again.
+"""Expires sessions whose TTL is not renewed.
+
+Only the leader counts; a new leader gives every session its full time again.
 
 Deregistering a node ends all its sessions. So the leader does not, of its own accord, take a node for gone while it has
 one that does not ask for `serfHealth` (P10): neither a failed server that autopilot removes, nor a node that this

@@ -1,4 +1,4 @@
-"""How autopilot judges servers: who is healthy since when, who has earned a vote, who is dead.
+"""Autopilot's health rules: which servers are healthy and since when, which may be promoted, and which are dead.
 
 The rules are in docs/internals/raft.md 9.
 

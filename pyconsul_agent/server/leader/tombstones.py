@@ -1,4 +1,4 @@
-"""Tombstones of deleted keys are reaped by the leader some time after they were made."""
+"""Schedules the leader's reaping of the tombstones of deleted keys, some time after they were made."""
 
 from __future__ import annotations
 

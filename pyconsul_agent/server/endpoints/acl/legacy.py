@@ -1,4 +1,4 @@
-"""The API of before 1.4: tokens that carry rules of their own, in which every kind means a prefix.
+"""The legacy ACL RPCs of before 1.4: tokens that carry rules of their own, in which every kind means a prefix.
 
 Such a token gets an accessor from the leader afterwards (`server.leader.acl`), so that today's API can show it.
 """

@@ -1,4 +1,4 @@
-"""What other agents ask to judge by themselves: policies and roles of their callers, and bare decisions."""
+"""The ACL RPCs with which other agents resolve tokens: their callers' policies and roles, and bare decisions."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ RowT = TypeVar("RowT", bound=ACLPolicy | ACLRole)
 
 
 class Resolving(StoreFamily):
-    """Reads only. `replication` tells how far copying from the primary datacenter has come."""
+    """Answers other agents' ACL reads. `replication` tells how far copying from the primary datacenter has come."""
 
     def __init__(self, store: Store, blocking: Blocking, replication: Callable[[], ACLReplicationStatus]) -> None:
         super().__init__(store, blocking)

@@ -1,4 +1,4 @@
-"""What the endpoints of ACLs have in common: links by name or ID, and which datacenter owns what."""
+"""Helpers of the ACL endpoints: links by name or ID, and which datacenter owns which rows."""
 
 from __future__ import annotations
 
