@@ -1,4 +1,4 @@
-"""Plain reads of a client agent: all are forwarded. Implements `agent.plain_reads.Reads`."""
+"""The fast path for simple reads at a client agent, which forwards them all. Implements `agent.plain_reads.Reads`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls of a client agent: to the first server of its list, again where that does no harm, and the rebalance task.
+"""Routes a client agent's RPCs to the first server of its list, retries where that is safe, and rebalances.
 
 Implements `agent.delegate.Caller`. The order of servers is `server_list`'s, the connections are the pool's.
 """

@@ -1,4 +1,4 @@
-"""Subscriptions of a client agent: at the first server that offers them.
+"""A client agent's streaming subscriptions, each made at the first server that offers them.
 
 Servers that closed the connection instead are left alone for a while; when there is no other, the caller is told so
 and asks by RPC.

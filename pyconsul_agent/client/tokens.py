@@ -1,4 +1,4 @@
-"""Whom a client agent lets in where it decides itself: servers are asked for tokens, policies and roles."""
+"""The ACL token resolver of a client agent, which fetches tokens, policies and roles from servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class ClientTokens:
-    """Implements `acl.resolved.TokenResolver`."""
+    """Resolves secrets by asking servers. Implements `acl.resolved.TokenResolver`."""
 
     def __init__(
         self, call: Call, own: OwnTokens, settings: ACLSettings, clock: Clock, log: Log, *, datacenter: str, node: str

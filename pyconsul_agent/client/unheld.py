@@ -1,4 +1,4 @@
-"""Reads of a client agent that do not wait for a leader; those of DNS, whose clients give up within seconds."""
+"""RPC reads of a client agent that do not wait for a leader: those of DNS, whose clients give up within seconds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the agent of this container answers: it writes the URL of its HTTP API to a file, commands beside it read it.
+"""The address file of a container: the agent writes the URL of its HTTP API there, and commands read it.
 
 The environment names the file; without the variable there is none. So `docker exec c pyconsul members` and the image's
 HEALTHCHECK find an agent that listens on one interface only. Imports nothing heavy: a health check starts often.

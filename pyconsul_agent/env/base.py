@@ -1,4 +1,6 @@
-"""The door to the operating system, as protocols. `real` opens it; `sim.env` is its simulated double.
+"""`Env` and its protocols: the interface to the operating system's clocks, network, files and processes.
+
+`real` implements them; `sim.env` simulates them.
 
 Time. Timers are asyncio's own (`timeouts.sleep`, `asyncio.timeout`, `loop.call_at`): the real loop runs them in real
 time, `sim.loop` in virtual time. Code that needs to *read* a clock asks `env.clock`; `clock.monotonic()` has the same

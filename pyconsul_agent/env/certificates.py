@@ -1,4 +1,7 @@
-"""What a certificate says of itself. The library that reads it is imported with the first one."""
+"""Reads the fields of X.509 certificates, and makes signing requests.
+
+The library that does it is imported at the first use.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pause of the garbage collector. Apart from `heap`, since commands and clients import no asyncio."""
+"""Pauses the garbage collector. Apart from `heap`, since commands and clients import no asyncio."""
 
 import gc
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""One timer of the loop for many things that wait, of which few wait to the end.
+"""Many deadlines on one event-loop timer, for waits that mostly end early.
 
 A timer of the loop costs half a kilobyte and a microsecond to make and to cancel; ten thousand blocked reads and their
 connections would have twenty thousand. Here a deadline is an entry in the table of its instant. Instants are `GRAIN_S`
@@ -25,7 +25,7 @@ class Waits(Protocol):
 
 
 class Deadlines:
-    """Of one event loop; used within it. While nothing waits there is no timer."""
+    """The deadlines of one event loop; used within it. While nothing waits there is no timer."""
 
     def __init__(self) -> None:
         self._instants: dict[int, dict[Waits, None]] = {}

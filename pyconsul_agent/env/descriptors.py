@@ -1,4 +1,4 @@
-"""Open files and connections: the system bounds them for each process, and running out must not end a server.
+"""Raises and budgets the process's limit of file descriptors, so that running out does not end a server.
 
 So this process takes as many as it may have, and what outsiders and definitions bring (clients, checks, their programs)
 leaves some for its own work: the connections of the cluster, the log and the snapshots.

@@ -1,4 +1,4 @@
-"""Streams to a host by its name."""
+"""Opens a stream to a host name, trying its addresses in turn."""
 
 from __future__ import annotations
 

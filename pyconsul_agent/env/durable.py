@@ -1,4 +1,4 @@
-"""Writing through to the disk."""
+"""`fsync` for files and folders."""
 
 from __future__ import annotations
 

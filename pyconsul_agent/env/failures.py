@@ -1,4 +1,4 @@
-"""The operating system's network errors in our words: one line each, in the style of Go's `net`.
+"""Turns the operating system's network errors into ours: one line each, in the style of Go's `net`.
 
 `real` and the simulator raise only these for dialling and listening. An established connection reports its end to
 `connection_lost(exc)` or from a stream's `read` as OSError.

@@ -1,4 +1,4 @@
-"""A forked child lets go of the sockets of event loops whose threads stayed in its parent.
+"""Makes a forked child release the sockets of event loops whose threads stayed in its parent.
 
 Else it keeps their ports and connections open: callers of an agent that has ended would wait instead of being refused,
 and the agent could not listen again.

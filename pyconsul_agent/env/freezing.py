@@ -1,4 +1,4 @@
-"""Certificates in a process that uses freezegun.
+"""A workaround that keeps the library cryptography working in a process that uses freezegun.
 
 The compiled part of cryptography looks `datetime.datetime` up once. If that happens while time is frozen, it keeps
 freezegun's subclass, and refuses every real `datetime` for the rest of the process.

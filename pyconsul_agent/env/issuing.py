@@ -1,4 +1,6 @@
-"""Keys and X.509 certificates, for `consul tls` and for Connect's CA. Texts are PEM; bad input raises ValueError.
+"""Creates keys and X.509 certificates, for `consul tls` and for Connect's CA.
+
+Texts are PEM; bad input raises ValueError.
 
 The library takes long to load: import this module where the first certificate is needed.
 """

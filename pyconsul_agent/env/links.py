@@ -1,4 +1,4 @@
-"""Faults on real sockets: links between parties of one event loop that can be cut, slowed down, and lose datagrams.
+"""Fault injection on real sockets: links between parties of one event loop can be cut, slowed, or lose datagrams.
 
 A cut link is silent, as a real partition is: dials time out, datagrams vanish, and what is written to a connection
 arrives when the link is back. One end of each connection applies the fault to both directions.

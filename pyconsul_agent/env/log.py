@@ -1,4 +1,4 @@
-"""What a component needs of the log. Implemented by `telemetry.logging`; tests pass a recorder.
+"""`Log`, the logging protocol that components use. Implemented by `telemetry.logging`; tests pass a recorder.
 
 User-visible events are logged by name, once, and the log knows both of their texts (classic and modern). Names::
 

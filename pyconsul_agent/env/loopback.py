@@ -1,4 +1,4 @@
-"""Places for agents that live beside one another on one machine."""
+"""Loopback addresses and ports for local agents."""
 
 from __future__ import annotations
 

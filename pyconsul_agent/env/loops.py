@@ -1,4 +1,4 @@
-"""The event loop of our own processes."""
+"""Chooses the event loop of our own processes: uvloop where it is installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waits that cannot lose a wake-up: the waiter names the state that it has seen.
+"""`Notifier`, a condition that cannot lose a wake-up: the waiter names the state that it has seen.
 
 An `asyncio.Event` that is cleared or replaced loses what happens between a look at the state and the wait, as soon as
 any `await` comes between the two. A `Notifier` has no wait without a version or a predicate.

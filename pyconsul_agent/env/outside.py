@@ -1,4 +1,4 @@
-"""What an agent does beside its loop: threads, child processes, servers of others. For these a turned clock waits.
+"""Makes a fast-forwarded clock wait for work outside the event loop: threads, child processes, other servers.
 
 Without that, a check whose server answers within a millisecond would time out, because hours pass meanwhile.
 """

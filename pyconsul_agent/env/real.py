@@ -1,4 +1,4 @@
-"""The operating system itself: `real_env()` is the only place where an agent's `Env` meets real clocks and disks.
+"""The real implementation of `Env`: `real_env()` is the only place where an agent meets real clocks and disks.
 
 Works under asyncio's loop and uvloop. Sockets are in `real_net`, names in `resolver`, children in `real_process`,
 addresses in `interfaces`.

@@ -1,4 +1,4 @@
-"""A UDP socket that questions come to: read until it is empty, answered on the spot where that can be done.
+"""A UDP server socket that reads until it is empty, and answers at once where that can be done.
 
 One wake-up serves many datagrams, with two system calls and little else each: asyncio's own transport reads one per
 turn of the loop. A socket on a wildcard address asks the kernel which address each question came to, and answers from

@@ -1,4 +1,4 @@
-"""What was made for one answer, kept for a moment: the watchers that one change has woken all need the same."""
+"""A short-lived cache for results that all the watchers woken by one change need alike."""
 
 from __future__ import annotations
 

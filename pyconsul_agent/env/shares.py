@@ -1,4 +1,4 @@
-"""A bounded number of places, such as the connections of a port, shared among the addresses of peers."""
+"""Shares a bounded number of slots, such as the connections of a port, among the addresses of peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks that belong to a component and end with it."""
+"""Ownership of asyncio tasks: those of a component end with it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whom a certificate names, by the rules of Go's `crypto/x509`, and the client context that asks it at each handshake.
+"""Matches host names with certificates by the rules of Go's `crypto/x509`, at each handshake of a client context.
 
 OpenSSL's own rules differ: it falls back to the common name, takes a final dot for part of a name, and lets no wildcard
 cover a label with an underscore. So it verifies the chain alone, and every name is matched here.

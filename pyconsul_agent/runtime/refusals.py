@@ -1,4 +1,4 @@
-"""Refusals are counted, and told to the operator: by method and accessor, never by secret, and not a line for each."""
+"""Counts ACL refusals and logs them: by method and accessor, never by secret, and not a line for each."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TOLD_MAX = 1024
 
 
 class Refusals:
-    """Implements `guard.Refused`."""
+    """Called with the method and accessor of each refusal. Implements `guard.Refused`."""
 
     def __init__(self, log: Log, count: Series, clock: Clock) -> None:
         self._log = log

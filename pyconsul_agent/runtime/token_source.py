@@ -1,4 +1,4 @@
-"""Asks the servers of a datacenter for a token and for the roles and policies that it links to.
+"""Fetches an ACL token, and the roles and policies that it links to, from the servers of a datacenter.
 
 A client agent asks its own servers, a server of a secondary datacenter those of the primary.
 """

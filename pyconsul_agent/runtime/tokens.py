@@ -1,4 +1,4 @@
-"""Tokens of which only other agents know: they are asked, and what they say counts for a while.
+"""Resolves ACL tokens at remote servers, with a cache and the down policy.
 
 When they cannot be asked, `acl.down_policy` says what holds:
 

@@ -1,4 +1,4 @@
-"""The looks of the log, each with its renderer: a record and the lowest level that is wanted become lines.
+"""The formats of the log, each with its renderer: a record and the lowest level that is wanted become lines.
 
 | look    | line                                                                                          |
 |---------|-----------------------------------------------------------------------------------------------|

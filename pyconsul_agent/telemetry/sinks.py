@@ -1,4 +1,4 @@
-"""Where log lines end: a stream that is never buffered, and a file that is rotated.
+"""The outputs of the log: a stream that is never buffered, and a file that is rotated.
 
 A sink takes whole lines and must not raise: an agent does not die of a full disk under its log. Losses are counted.
 """

@@ -1,4 +1,4 @@
-"""Log lines that strangers can cause at will: each of them while there are few, then one for ever more of them."""
+"""Rate limits for log lines that strangers can cause at will: all are logged at first, then ever fewer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SUBJECTS_MAX = 1024
 
 
 class SparingLog:
-    """Of one kind of trouble. In a minute the first ten lines are logged, then the 100th, the 1,000th and so on."""
+    """Limits the lines about one kind of trouble: in a minute the first ten, then the 100th, the 1,000th and so on."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -35,7 +35,7 @@ class SparingLog:
 
 
 class OnceLog:
-    """Of trouble that repeats: one line for each subject, and another only after ten minutes without it."""
+    """Logs trouble that repeats: one line for each subject, and another only after ten minutes without it."""
 
     def __init__(self, now: Callable[[], float], write: Callable[..., None], message: str) -> None:
         self._now = now

@@ -1,4 +1,4 @@
-"""A machine asks a server for its grant: at its first start, for a renewal, and after any absence."""
+"""The request by which a machine gets its credentials (grant) from a server: at first start, renewal and return."""
 
 from __future__ import annotations
 

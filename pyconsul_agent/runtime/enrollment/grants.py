@@ -1,4 +1,4 @@
-"""What a server makes of the trust: the first one, the secrets of tokens, and the grant of a machine."""
+"""Derives the cluster's first trust record, the secrets of tokens, and a machine's credentials (grant)."""
 
 from __future__ import annotations
 

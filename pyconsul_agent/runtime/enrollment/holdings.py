@@ -1,4 +1,4 @@
-"""What an enrolled machine holds: its key and its identity, in memory and in the data directory."""
+"""An enrolled machine's private key and identity, in memory and in the data directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which peers an enrolled machine talks to beyond what TLS checks: not with removed ones, also on open connections."""
+"""Refuses removed machines as peers, beyond what TLS checks and also on open connections."""
 
 from __future__ import annotations
 

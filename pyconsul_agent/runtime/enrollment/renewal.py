@@ -1,4 +1,4 @@
-"""What keeps an enrolled machine current while it runs: it asks servers, stores what it gets, and shows that."""
+"""Renews an enrolled machine's credentials while it runs: asks servers, stores the result, and announces that."""
 
 from __future__ import annotations
 

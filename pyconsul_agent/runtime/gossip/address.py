@@ -1,4 +1,4 @@
-"""The addresses that users let an agent join, and the error texts when it could not. Pure text."""
+"""Parses join addresses, and formats the errors of a failed join. Pure text."""
 
 from __future__ import annotations
 

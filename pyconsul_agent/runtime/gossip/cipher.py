@@ -1,4 +1,4 @@
-"""Gossip encryption at work: AES-GCM by `cryptography`, keys by `swim.keyring`, layout by `wire.gossip_crypto`."""
+"""Gossip encryption: AES-GCM by `cryptography`, keys by `swim.keyring`, layout by `wire.gossip_crypto`."""
 
 from __future__ import annotations
 

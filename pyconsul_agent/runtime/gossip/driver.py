@@ -1,4 +1,4 @@
-"""Between the sockets of a gossip pool and its cores: bytes go in, effects come out, one timer runs.
+"""Drives the Swim and Serf cores of a pool: feeds them the sockets' bytes, performs their effects, runs one timer.
 
 Effects are carried out in order before the next input. The timer is set to the cores' next deadline; how late it runs
 is told to Swim, which must not take our own standing still for the silence of others.

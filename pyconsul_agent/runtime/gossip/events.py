@@ -1,4 +1,4 @@
-"""Events of a gossip pool on their way to those who want them, one bounded queue each."""
+"""Subscriptions to the events of a gossip pool, one bounded queue each."""
 
 from __future__ import annotations
 

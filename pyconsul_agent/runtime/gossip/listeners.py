@@ -1,4 +1,4 @@
-"""Consul's own user events, and whom a node tells of what gossip brings."""
+"""Consul's own user events, and the callbacks that hear a node's gossip events."""
 
 from __future__ import annotations
 

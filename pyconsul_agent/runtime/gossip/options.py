@@ -1,4 +1,4 @@
-"""What one gossip pool is told at its start."""
+"""The options of one gossip pool."""
 
 from __future__ import annotations
 

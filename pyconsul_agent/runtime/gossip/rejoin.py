@@ -1,4 +1,4 @@
-"""Finding the pool again after a restart: by the members that the snapshot knows."""
+"""Rejoins the gossip pool after a restart, through the members in serf's snapshot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions for the findings of other members, and their answers: one datagram each way, under the gossip key.
+"""Exchanges diagnostic findings with other members: one datagram each way, under the gossip key.
 
 They go only to members whose tag names a release, so Consul and our earlier releases never see one. Nothing is
 broadcast or stored, and neither a leader nor the servers' TLS is needed (docs/internals/gossip.md#reports).

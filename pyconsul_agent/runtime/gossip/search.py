@@ -1,4 +1,4 @@
-"""Looking for the servers that an agent misses, as `serf.search` says, and answering others who look.
+"""Drives the search for missing servers that `serf.search` plans, and answers others who search.
 
 Whoever answers at an address that a server once had is asked: any agent of the pool tells where all others are. What
 the configuration names is tried again, and with `on_network` the missing servers' names and the local network.
@@ -49,7 +49,7 @@ class SearchOptions(GoStruct):
 
 
 class ServerSearch:
-    """Of one agent, in its LAN pool. `is_settled` tells whether it has a leader, or a client a server."""
+    """Runs one agent's search in its LAN pool. `is_settled` tells whether it has a leader, or a client a server."""
 
     def __init__(
         self, pool: GossipPool, env: Env, log: Log, options: SearchOptions, is_settled: Callable[[], bool]

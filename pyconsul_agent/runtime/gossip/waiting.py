@@ -1,4 +1,4 @@
-"""Who waits for what a gossip core has begun: joins, broadcasts, intents and queries, each by its number."""
+"""Futures for a gossip core's pending joins, broadcasts, intents and queries, each by its number."""
 
 from __future__ import annotations
 

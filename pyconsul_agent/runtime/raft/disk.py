@@ -1,4 +1,4 @@
-"""What a Ready wants durable, done: transactions of the log, and whole states put in place of the present one.
+"""Writes a Ready's entries and hard state to disk, and replaces the state machine's state from snapshots.
 
 One thing at a time, under `lock`. A state comes from a snapshot: the newest one at the start, one that a leader sent,
 or the one from before a restore that was never committed. A worker thread builds it, the loop puts it in place.

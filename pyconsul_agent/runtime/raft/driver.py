@@ -1,4 +1,6 @@
-"""Drives the raft core: its Readies to disk, network and state machine, and the world's answers back. Decides nothing.
+"""Drives the raft core: carries its Readies to disk, network and state machine, and feeds the results back.
+
+Decides nothing.
 
 One pump task asks the core for Readies. What may leave at once leaves at once; what must be durable goes to one storage
 task; what is committed goes to the applier. All proposals of one turn of the loop become one Ready, hence one

@@ -1,4 +1,4 @@
-"""Tells subscribers who leads, when that changes."""
+"""Notifies subscribers when the raft leader changes."""
 
 from __future__ import annotations
 

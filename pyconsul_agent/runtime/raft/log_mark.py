@@ -1,4 +1,4 @@
-"""How far a raft server's disk has come, beside the log: a log that ends before this mark has lost something.
+"""A high-water mark of durable raft state, kept beside the log: a log that ends before it has lost something.
 
 SQLite takes the first frame of its write-ahead log that is not whole for the end. That is right after a crash, whose
 last transaction nobody was told of, but a disk that lost or changed more of the tail looks the same, and the server

@@ -1,4 +1,4 @@
-"""What happens to a command before the core gets it: waiting for room, and cutting long ones into pieces."""
+"""Prepares commands for the raft core: admission control, chunking of long ones, and the note of who acts."""
 
 from __future__ import annotations
 

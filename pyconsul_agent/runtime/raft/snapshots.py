@@ -1,4 +1,4 @@
-"""Snapshots of the state machine: taken now and then or when asked for, and one of a user's put in its place.
+"""Takes snapshots of the state machine, periodically or on request, and restores one of a user's.
 
 How a restore survives crashes, and how it is taken back when it was never committed, is told in `raft.snapshotting`.
 """

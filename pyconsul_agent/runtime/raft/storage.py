@@ -1,4 +1,4 @@
-"""Where a raft server keeps its promises: log, term and vote in one SQLite file, snapshots as files beside it.
+"""Durable raft storage: log, term and vote in one SQLite file, snapshots as files beside it.
 
 One transaction per Ready: hard state, truncation, entries and compaction become durable together or not at all (WAL,
 synchronous=FULL: the commit returns after fsync). Writes run on a worker thread, one after another; reads of old

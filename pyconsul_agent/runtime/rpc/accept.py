@@ -1,4 +1,4 @@
-"""The beginning of a connection to the server port (8300): the first byte, TLS if it asks for it, and who may go on.
+"""Accepts connections at the server port (8300): reads the first byte, starts TLS if asked, and admits the peer.
 
 `dial` is the other end. What comes out is a protocol and the streams on which it is spoken; the rules are those of
 docs/internals/rpc.md#connection-types.

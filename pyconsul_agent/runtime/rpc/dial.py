@@ -1,4 +1,4 @@
-"""The way to the server port (8300) of others: every connection is dialed here, and its first byte written.
+"""Dials the server port (8300) of other agents and writes the first byte, for every outgoing connection.
 
 `runtime.rpc.server` is the other end (docs/internals/rpc.md#connection-types).
 """

@@ -1,4 +1,4 @@
-"""Asking for another leader: by our own RPC, or by `OperatorService.TransferLeader`, the gRPC call of Consul."""
+"""Requests a leadership transfer: by our own RPC, or by Consul's gRPC call `OperatorService.TransferLeader`."""
 
 from __future__ import annotations
 

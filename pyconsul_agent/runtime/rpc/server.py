@@ -1,4 +1,6 @@
-"""The server port (8300): who speaks what is told by the first byte (docs/internals/rpc.md#connection-types).
+"""The listener of the server port (8300), which picks a connection's protocol by its first byte.
+
+See docs/internals/rpc.md#connection-types.
 
 Serves net/rpc directly (0) and inside yamux (4), and hands raft (1), snapshots (5) and gRPC (8) to whoever was given
 for them. It knows no method and no cluster: a request goes to `RPCService.serve` as name and bytes.

@@ -1,4 +1,4 @@
-"""Equal blocking queries at an agent wait on one call to the servers.
+"""Merges an agent's equal blocking queries into one call to the servers.
 
 The first one makes the call. Those that come while it is under way only wait for its end. Its reply may have been
 computed before they asked, so they are given that of a second call, which begins after the last of them came and does
