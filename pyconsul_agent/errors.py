@@ -1,4 +1,4 @@
-"""Every error that this project raises on purpose.
+"""The tree of exceptions that the packages share. An error that concerns one module is defined in that module.
 
 ::
 

@@ -1,4 +1,4 @@
-"""When the local state is brought in line with the catalog, and the driver that does it.
+"""Anti-entropy: schedules and runs the syncs of the agent's local services and checks to the catalog.
 
 A full sync compares everything and then writes the differences; a partial one writes what is known to differ.
 Full: at start, every minute (stretched with the size of the cluster), soon after a server appears, and some 15 s after

@@ -1,4 +1,4 @@
-"""The agent's cache of answers of servers: for `?cached` over HTTP and `dns_config.use_cache`.
+"""The agent's cache of server replies, for `?cached` over HTTP and `dns_config.use_cache`.
 
 `get` answers from what is there, or fetches and keeps it. Kinds that support blocking queries are kept up to date: a
 task per entry repeats a blocking query as long as the entry stays; the health of a service is followed by a

@@ -1,4 +1,4 @@
-"""What the agent's cache keeps: how fresh it is, how long it stays, how much there may be. Pure.
+"""The entries of the agent's cache, with the rules of freshness, expiry and size. Pure.
 
 The rules are those of Consul 1.10. Entries of kinds that are refreshed in the background are fresh while they are
 there; others as long as the caller's `max-age` says. An entry that nobody asks for goes after three days. Unlike

@@ -1,4 +1,4 @@
-"""How the agent and its interfaces see the cluster: one protocol, implemented by server mode and by client mode."""
+"""`Delegate`, the protocol by which the agent and its interfaces reach the cluster, in server or client mode."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The health of a service as a subscription tells it: events in, the answer to a query out. Pure."""
+"""A materialized view of a service's health: applies the events of a subscription and answers a query. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What this agent is responsible for: its services and checks as they should stand in the catalog, and how far they do.
+"""The agent's local state: its services and checks, and whether each is in sync with the catalog.
 
 Pure: no clock, no I/O. A change marks an entry out of sync; `compare` takes what the servers hold and marks the
 difference; `plan` says which registrations would bring the catalog in line; the driver performs them and reports back.

@@ -1,4 +1,4 @@
-"""Plain reads: which requests take a shortcut, without a run of their handler, and why that is right.
+"""The contract of the fast path for simple reads ("plain reads"), which skips their handler, and why it is safe.
 
 A *plain read* is one RPC read in this datacenter that does not block and asks for no cache; only one of a single key
 may be `consistent`. HTTP and DNS answer it with a pure function of the request and the reply. The general path (a job

@@ -1,4 +1,4 @@
-"""Plain writes: which take a shortcut, without a run of their handler, and why that is right.
+"""The contract of the fast path for simple KV writes ("plain writes"), which skips their handler, and why it is safe.
 
 A *plain write* sets one key in this datacenter without a condition, and is asked of the leader over HTTP. The general
 path (a job that calls `Caller.call`) defines every answer and every entry of the log.

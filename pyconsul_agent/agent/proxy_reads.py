@@ -1,4 +1,4 @@
-"""The reads of one proxy, each kept up to date by a task for as long as it is asked for.
+"""The watches behind one proxy's configuration: a task keeps each read current for as long as it is needed.
 
 A question that is new starts a watch, and one that was not asked in a round ends its watch; so the watches always fit
 the registration and its config entries.

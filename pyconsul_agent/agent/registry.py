@@ -1,4 +1,4 @@
-"""The life of this agent's services and checks: registered, run, kept on disk, put in maintenance, removed."""
+"""The registry of this agent's services and checks: registers, runs, persists and removes them; maintenance mode."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Services and checks of the configuration: loaded at the start, and exchanged for others while the agent runs."""
+"""Loads the services and checks of the configuration at the start, and replaces them at a reload."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What registration fills into a service. Pure."""
+"""Fills in the default values of a service at its registration. Pure."""
 
 from __future__ import annotations
 

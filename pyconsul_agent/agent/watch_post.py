@@ -1,4 +1,4 @@
-"""HTTP handlers of watches."""
+"""Sends the results of watches to their HTTP handlers."""
 
 from __future__ import annotations
 

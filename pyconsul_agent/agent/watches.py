@@ -1,4 +1,4 @@
-"""The watches of the configuration: each asks this agent's own API and hands news to its handler, one call at a time.
+"""Runs the watches of the configuration: each queries this agent's API and calls its handler, one call at a time.
 
 What is asked, and what counts as news, is `watch.plan`'s; here are the tasks. A handler that ends badly is logged and
 called again at the next news; one that does not end holds up its own watch only, and is killed with everything that it

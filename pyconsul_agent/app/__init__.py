@@ -1,4 +1,8 @@
-"""The composition of an agent: options and Env to a running agent, and the process around it. No other behavior."""
+"""The composition of an agent: from options and an `Env` to a running agent, and the process around it.
+
+Begin with `process.run`, then `compose`, which starts and stops what `parts` makes. Work that spans several parts is
+here too: `reload`, `findings`, `enrollment` and `restore`.
+"""
 
 from pyconsul_agent.app.process import run
 

@@ -1,4 +1,4 @@
-"""`auto_reload_config`: files that have changed are taken without being asked."""
+"""`auto_reload_config`: reloads the configuration when its files change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The agent's own certificates: what others will not accept of them, and that one ends, said weeks ahead."""
+"""Inspects the agent's own TLS certificates: faults for which peers would refuse them, and expiry, weeks ahead."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Finding = tuple[bool, str, Mapping[str, object]]
 
 
 class Inspection:
-    """Of the certificates in use. `server_name` is what other servers expect of this one, empty for a client."""
+    """Examines the certificates in use. `server_name` is what other servers expect of this one; empty for a client."""
 
     def __init__(self, tls: AgentTLS, wall_ns: Callable[[], int], *, server_name: str) -> None:
         self._tls = tls

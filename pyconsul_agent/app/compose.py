@@ -1,4 +1,4 @@
-"""One agent, put together: its cluster side, its services and checks, its interfaces; order of start and stop."""
+"""`Agent`: composes the cluster node, services, checks and interfaces, and starts and stops them in order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An enrolled agent: what it holds is put to use in TLS, gossip and its tokens, and kept current."""
+"""Applies an enrolled agent's credentials to TLS, gossip and its ACL tokens, and keeps them current."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files of the process itself: its pid file, and where its log goes besides the console."""
+"""The agent process's pid file, address file, and log outputs besides the console."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The driver of the findings: it observes this agent, asks the others, and has `agent.findings` judge what it saw."""
+"""Drives the agent's self-diagnosis: gathers observations and other agents' reports for `agent.findings`."""
 
 from __future__ import annotations
 

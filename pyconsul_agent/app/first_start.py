@@ -1,4 +1,4 @@
-"""The first start with `-init` or a join token: it ends with `enrollment.json`, before the agent is made."""
+"""Enrollment at the first start with `-init` or a join token: writes `enrollment.json` before the agent is made."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an agent tells about itself while it runs: the sections of `consul info`, and its log as it comes."""
+"""The agent's statistics for `consul info`, and its live log stream."""
 
 from __future__ import annotations
 

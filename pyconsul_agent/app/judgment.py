@@ -1,4 +1,4 @@
-"""What keeps an agent from starting with its options, told before anything is opened.
+"""Preflight checks: finds options with which an agent cannot start, before anything is opened.
 
 `validate` asks it, and so does every start. What depends on the machine, such as a folder that is missing, is found
 when it is used; of folders and of the files of TLS `validate` tells what it can.

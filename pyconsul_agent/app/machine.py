@@ -1,5 +1,6 @@
-"""What the process runs on, as `consul info` and `/v1/agent/host` tell it. Everything comes from /proc and the system's
-own calls; what is not there is left out or zero.
+"""Host and runtime statistics for `consul info` and `/v1/agent/host`.
+
+Everything comes from /proc and the system's own calls; what is not there is left out or zero.
 """
 
 from __future__ import annotations

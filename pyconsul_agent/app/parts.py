@@ -1,4 +1,6 @@
-"""The parts of an agent, each made of the options and the few other parts that it needs. Nothing here starts anything.
+"""Factories for the parts of an agent, each made of the options and the few other parts that it needs.
+
+Nothing here starts anything.
 
 `compose` says in which order they are made, started and stopped.
 """

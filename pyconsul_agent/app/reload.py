@@ -1,4 +1,4 @@
-"""Reading the configuration again while the agent runs: everything is understood first, then taken over at once.
+"""Reloads the configuration of a running agent: validates all of it first, then applies it at once.
 
 SIGHUP, `PUT /v1/agent/reload` and the legacy RPC lead here. Between the examination of the new options and their use
 nothing is awaited, so nobody sees half of them.

@@ -1,4 +1,4 @@
-"""`-init -restore` in the data directory: that of the new first server, and that of a server that has survived.
+"""Prepares data directories for `-init -restore`: that of the new first server, and that of a surviving one.
 
 Both happen before the agent is made (docs/internals/decisions/0019-backups.md).
 """

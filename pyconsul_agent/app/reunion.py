@@ -1,4 +1,4 @@
-"""A running server after a restore: the restored one calls the machines, and a surviving one goes over to it."""
+"""Regathers a cluster after a restore: the restored server calls the machines, and a surviving one joins it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rivals: servers of an earlier cluster from the same `init.secret` or archive, to which a first server gives way."""
+"""Detects servers of an earlier cluster from the same `init.secret` or archive, to which a first server gives way."""
 
 from __future__ import annotations
 

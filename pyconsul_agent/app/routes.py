@@ -1,4 +1,4 @@
-"""Every family of HTTP routes that an agent offers, with the few things that each needs."""
+"""Assembles the families of HTTP routes that an agent offers, each with its dependencies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options of the configuration as the constructors of the layers below want them. Pure."""
+"""Maps the configuration's options to the settings that the constructors of the lower layers take. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers that are left when a quorum is lost for good: what their disks hold, and the request to go on alone.
+"""Recovery from a lost quorum: examines the surviving servers' data, and requests that they go on alone.
 
 Works on data directories of stopped agents. The request is `raft/peers.json`, which `server/recovery` carries out at
 the next start.

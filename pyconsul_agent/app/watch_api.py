@@ -1,4 +1,4 @@
-"""How watches and the program around ask this agent's own API: through its pipeline, without a socket.
+"""In-process requests to this agent's own HTTP API, without a socket, for watches and an embedding program.
 
 They are answered as a client on this host would be.
 """

@@ -1,4 +1,4 @@
-"""Which address an agent has when nobody says it: the one private IPv4, or public IPv6, of its host. Pure.
+"""Chooses an agent's default address: the one private IPv4, or public IPv6, address of its host. Pure.
 
 Private, as go-sockaddr of Consul 1.10 sees it: the networks of RFC 6890 that are not forwarded globally.
 """

@@ -1,4 +1,4 @@
-"""From decoded blocks to `Options`: unknown keys, types, old spellings. Opens no file.
+"""Builds `Options` from decoded configuration blocks, and checks unknown keys, types and old spellings. Opens no file.
 
 `check(raw)` judges one source alone and returns it in today's spelling; `build(raw)` makes the options of the merged
 sources. The dataclasses of `config.options` are the schema. Texts of errors are Consul's (1.10.11, measured).

@@ -1,4 +1,4 @@
-"""Keys that take one of a few words, and time-outs that have a least value."""
+"""Validates configuration keys that take one of a few words, and time-outs that have a minimum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The whole way from what the user said to options that an agent can be started with."""
+"""The entry point of configuration: reads, merges and validates all sources into an agent's `Options`."""
 
 from __future__ import annotations
 

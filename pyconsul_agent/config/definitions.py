@@ -1,4 +1,4 @@
-"""Services and checks in configuration files: read as the structs that every way in has, and judged. Pure."""
+"""Reads and validates the services and checks of configuration files, as the structs that the API uses too. Pure."""
 
 from __future__ import annotations
 

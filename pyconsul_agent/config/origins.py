@@ -1,4 +1,4 @@
-"""Where in the files a key was set, for errors that are found only after everything was merged.
+"""Finds the file and line where a key was set, for errors that show only after everything was merged.
 
 An error's text speaks of keys: by their names, by an element (`services[3]`), or in words of Consul's (`SPOKEN`).
 `located` adds file and line of each that a file sets; what flags set stays as it is, as its user has just typed it.

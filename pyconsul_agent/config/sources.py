@@ -1,4 +1,4 @@
-"""Where configuration comes from: defaults, -dev, files and folders, flags, environment; and in which order.
+"""Loads the sources of configuration in their order: defaults, -dev, files and folders, flags, environment.
 
 Later wins: the defaults of enrollment; -dev defaults; list-valued flags; -config-file and -config-dir in the order of
 the command line; the environment; other flags; `-hcl` fragments. Reads files through `env.base.Files`; parses no

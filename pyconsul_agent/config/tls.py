@@ -1,4 +1,4 @@
-"""The settings of TLS, wherever they stand: at the top of a file, as Consul has them since 0.5, or in the block `tls`.
+"""Reconciles the TLS settings at the top of a file, as Consul has them since 0.5, with those of the block `tls`.
 
 `settled` brings all of them into the block, each port's part complete, and judges them. Nothing is read from disk.
 """

@@ -1,4 +1,4 @@
-"""Judging options and filling in what follows from others. Error texts are Consul's (1.10.11, measured).
+"""Validates the options, and fills in those that follow from others. Error texts are Consul's (1.10.11, measured).
 
 `validate` gives options that an agent can be started with, or raises ConfigError with one line for the operator.
 Looks at this host only through the interface list and the host name that it is given.

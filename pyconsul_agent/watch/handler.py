@@ -1,4 +1,6 @@
-"""What is run when a watch has news: a program or an HTTP request, as definitions name it. Pure; drivers run it.
+"""The handler of a watch, as definitions name it: a program or an HTTP request, run when the result changes.
+
+Pure; drivers run it.
 
 A program gets the JSON and a newline on standard input, and `CONSUL_INDEX` in its environment; a text instead of a list
 is run by the shell. An HTTP handler gets the same JSON as its body and the index as a header.

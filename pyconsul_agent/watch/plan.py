@@ -1,4 +1,4 @@
-"""A watch as a value: what to ask the HTTP API, whether the answer is news, when to ask again after an error.
+"""A watch plan: the HTTP query to make, whether its answer has changed, and when to retry after an error.
 
 Pure: no clock and no sockets. A driver asks `request()`, hands the outcome to `answered()` or `failed()`, and does what
 they say. `consul watch` drives it with blocking calls, an agent with its loop; both hand the same bytes to handlers

@@ -1,4 +1,4 @@
-"""Answers of the HTTP API in the shape that watches hand over: Consul's Go client reads them, and writes them anew.
+"""Reshapes answers of the HTTP API for watch handlers, as Consul's Go client does by decoding and encoding them.
 
 So the keys stand in the order of the client's structs, what it does not know is gone, and what the answer lacks has its
 zero value. The values are plain dicts and lists; their order is the order of writing.

@@ -1,4 +1,4 @@
-"""What a check definition becomes when it is registered: its id, its name, its row. Pure."""
+"""Derives a check's ID, name and catalog row from its definition at registration. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One external check of this agent's share: what runs for its row, and what is to be written of its results. Pure."""
+"""One external check assigned to this agent: the probe for its catalog row, and which results to write back. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The agents that run external checks: who they are, and what they report.
+"""This agent's membership in the group that runs external checks, and the members' reports.
 
 Each holds a key below `PREFIX` with a session. The session ends when gossip finds the agent dead, or at the earliest
 `ttl_s` after its last renewal; the agent itself stops at that earliest time.

@@ -1,4 +1,4 @@
-"""Statuses of checks that outlive a quick restart of the agent, so that its instances stay in the answers.
+"""Persists check statuses across a quick restart of the agent, so that its instances stay in the answers.
 
 A file has the status of each check that is not critical, a digest of its definition, and the time of writing. It is
 written after each change, every `REFRESH_S` for the sake of a kill, and at a stop. Only a status that a run or a word
@@ -41,7 +41,7 @@ def digest(check: CheckType, row: HealthCheck) -> str:
 
 
 class KeptStatuses:
-    """Of one registry, whose `definitions` of running checks it reads."""
+    """Saves and restores the check statuses of one registry, whose `definitions` of running checks it reads."""
 
     def __init__(
         self, state: LocalState, definitions: Mapping[str, CheckType], persistence: Persistence, clock: Clock

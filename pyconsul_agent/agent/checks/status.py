@@ -1,4 +1,4 @@
-"""What a check's results mean: thresholds and the cutting of outputs. Pure."""
+"""Turns a check's results into its status and output: success and failure thresholds, and truncation. Pure."""
 
 from __future__ import annotations
 

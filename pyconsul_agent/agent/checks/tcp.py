@@ -1,4 +1,4 @@
-"""TCP checks: whether somebody listens."""
+"""TCP checks: a connection to the address must succeed."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Cloud auto-join: finds the addresses to join in AWS or Kubernetes. Begin with `discovery`."""

@@ -1,4 +1,4 @@
-"""Cloud auto-join: the strings among the addresses to join become the addresses that their providers tell."""
+"""Cloud auto-join: resolves the `provider=...` strings among the join addresses by asking their providers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Provider = Callable[[Settings], Awaitable[list[str]]]
 
 
 class Discovery:
-    """Of the configuration's strings, and of no others: one names files to read and programs to run."""
+    """Resolves the configuration's auto-join strings, and no others: one names files to read and programs to run."""
 
     def __init__(self, configured: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
         """Raises ValueError for a string that cannot be used."""

@@ -1,4 +1,4 @@
-"""Where Kubernetes' API server is and how to prove who asks: by a kubeconfig, else by the pod's service account.
+"""Finds the address of Kubernetes' API server and credentials: in a kubeconfig, else the pod's service account.
 
 Everything is read anew each time, since tokens expire and their files are replaced. Errors quote no file's content.
 """

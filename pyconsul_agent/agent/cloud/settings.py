@@ -1,4 +1,4 @@
-"""The settings of a cloud auto-join string, read as go-discover reads them, and judged. Errors quote no secret."""
+"""Parses and validates the settings of a cloud auto-join string, as go-discover reads them. Errors quote no secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Services that a container describes by its labels and environment, in registrator's words. Pure.
+"""Derives service definitions from a container's labels and environment, by registrator's conventions. Pure.
 
 `SERVICE_NAME`, `SERVICE_TAGS`, ... hold for all ports of a container, `SERVICE_80_NAME` for one. A label wins over a
 variable, and what names a port over what does not. Fields that mean nothing here become the service's metadata,

@@ -32,20 +32,20 @@ RETRY_MIN_S, RETRY_MAX_S = 1.0, 30.0
 
 
 class Engine(Protocol):
-    """See `env.docker_engine`. Both raise NetError."""
+    """The Docker Engine's API, as `env.docker_engine` offers it. Both methods raise NetError."""
 
     async def get(self, path: str) -> Any: ...
     def stream(self, path: str) -> AbstractAsyncContextManager[AsyncIterator[Any]]: ...
 
 
 class Services(Protocol):
-    """Those of this agent, by ID."""
+    """Read access to this agent's services, by ID."""
 
     def live_services(self) -> Mapping[str, NodeService]: ...
 
 
 class Registry(Protocol):
-    """See `agent.registry`."""
+    """The part of `agent.registry` that adds and removes services."""
 
     @property
     def state(self) -> Services: ...

@@ -1,4 +1,4 @@
-"""The kinds of findings, causes before their effects, and what to do about each.
+"""The table of the kinds of findings (diagnosed problems) with their remedies, causes before their effects.
 
 See docs/guides/troubleshooting.md#findings.
 """

@@ -1,4 +1,4 @@
-"""One agent's findings over time: since when each holds, what others are told, and how their reports are merged."""
+"""Tracks one agent's findings over time: since when each holds, which are reported, and those of other agents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules: observations in, faults out. A fault is a finding without its history."""
+"""The diagnostic rules, which derive faults from an agent's observations. A fault is a finding without its history."""
 
 from __future__ import annotations
 

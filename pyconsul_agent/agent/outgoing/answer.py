@@ -1,4 +1,4 @@
-"""An HTTP answer out of bytes, taken as widely as Go's client takes it: what is asked of it is mostly its status. Pure.
+"""Parses HTTP responses as leniently as Go's client does, since mostly only the status matters. Pure.
 
 llhttp refuses heads that Go takes, whatever its leniencies: a repeated `Content-Length`, a space in a header's name,
 two spaces before the status code, HTTP/1.2. conformance/test_checks.py compares this reader with Consul.

@@ -1,4 +1,4 @@
-"""HTTP/1.1 requests that definitions ask for: checks, watches and the Docker Engine.
+"""The HTTP/1.1 client of checks, watches and calls to the Docker Engine.
 
 They behave as those of Go's client with keep-alive off, with which definitions were tried: a connection each, nothing
 remembered between them, redirects followed, proxies by the rules in `proxies`. Once there is a status, nothing that is

@@ -26,7 +26,7 @@ _CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
 
 
 class Providers:
-    """Implements `server.acl.web.Web`."""
+    """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.web.Web`."""
 
     def __init__(self, client: Callable[[AgentTLS], Client]) -> None:
         self._client = client

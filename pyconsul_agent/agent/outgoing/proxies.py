@@ -1,4 +1,4 @@
-"""Which requests go through the proxies that the environment names, by the rules of Go's programs. Pure.
+"""Chooses the HTTP proxy of an outgoing request from the environment, by the rules of Go's programs. Pure.
 
 `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, or the same in small letters. This host is never asked through a proxy.
 `NO_PROXY` lists addresses, networks (`10.0.0.0/8`), names with all below them, names that begin with a dot for what is

@@ -1,4 +1,4 @@
-"""What a request looks like on the wire, and what becomes of it when it is redirected. Pure."""
+"""Encodes outgoing HTTP requests, and derives the next request after a redirect. Pure."""
 
 from __future__ import annotations
 

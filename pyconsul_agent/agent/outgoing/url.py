@@ -1,4 +1,4 @@
-"""The URL of a request, taken apart as Go's client does, with its words for what cannot be asked. Pure."""
+"""Parses the URL of an outgoing request as Go's client does, with its error texts. Pure."""
 
 from __future__ import annotations
 
