@@ -1,4 +1,4 @@
-"""Envoy's aggregated discovery service: who may have a stream, and the traffic on it."""
+"""Envoy's aggregated discovery service (ADS): authorizes its streams, and handles their requests and responses."""
 
 from __future__ import annotations
 

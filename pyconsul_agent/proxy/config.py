@@ -1,4 +1,4 @@
-"""What a proxy listens on and where that leads: from its registration, or from flags."""
+"""The built-in proxy's listeners and their destinations, from its registration or from flags."""
 
 from __future__ import annotations
 

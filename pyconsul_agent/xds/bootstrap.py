@@ -1,4 +1,4 @@
-"""The JSON that Envoy starts with: who it is, where its agent is, and what cannot be changed while it runs."""
+"""Envoy's bootstrap JSON: its identity, its agent's address, and the settings that cannot change while it runs."""
 
 from __future__ import annotations
 

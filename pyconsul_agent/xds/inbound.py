@@ -1,4 +1,7 @@
-"""Traffic from the mesh to a destination, and a sidecar's exposed paths. All raise ValueError."""
+"""Envoy's resources for inbound mesh traffic to a destination, and for a sidecar's exposed paths.
+
+All raise ValueError.
+"""
 
 from __future__ import annotations
 

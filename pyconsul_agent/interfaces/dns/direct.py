@@ -1,4 +1,4 @@
-"""From the rows of a node or a service straight to the bytes of a UDP reply.
+"""A fast path of DNS that builds the bytes of a UDP reply straight from the rows of a node or a service.
 
 `lookup` and `finish` define every reply. Names, records and sizes follow the same functions here (`plan`, `resolve`,
 `finish`), without the coroutines, requests and messages between them. Host names, which must be followed, are left to
@@ -47,7 +47,10 @@ class Rows(Protocol):
 
 
 class DirectAnswers:
-    """For one configuration. Whatever answers raises CannotPack, and gives None if a host name must be followed."""
+    """Builds replies under one DNS configuration.
+
+    Whatever answers raises CannotPack, and gives None if a host name must be followed.
+    """
 
     def __init__(self, config: DNSConfig, clock: Clock, draw: random.Random) -> None:
         self._config = config

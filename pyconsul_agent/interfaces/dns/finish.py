@@ -1,4 +1,4 @@
-"""From the records of an answer to the bytes of a reply: header, OPT record, cutting, packing. Pure."""
+"""Assembles a DNS reply from its records: header, OPT record, truncation, packing. Pure."""
 
 from __future__ import annotations
 

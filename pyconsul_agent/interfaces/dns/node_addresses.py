@@ -1,4 +1,4 @@
-"""The address of a node, from the bytes of the question to those of the reply in one step.
+"""A fast path for DNS queries of a node's address, from the query's bytes to the reply's in one step.
 
 A catalog has far more nodes than services, so most questions that no prepared reply answers are these: type A or AAAA
 of `<label>.node[.<datacenter>].<domain>`, for a node with a numeric address. Such a reply has at most one answer and is
@@ -34,7 +34,7 @@ AddressQuestion = tuple[bytes, bytes, bytes | None]
 
 
 class NodeAddresses:
-    """For one configuration."""
+    """Recognizes and answers queries for a node's address, under one DNS configuration."""
 
     def __init__(self, config: DNSConfig) -> None:
         self._config = config

@@ -1,4 +1,4 @@
-"""UDP questions for a service or a node as plain reads (`agent.plain_reads`).
+"""Serves UDP queries for a service or a node by the fast path of `agent.plain_reads`.
 
 A server reads its own rows. Where the catalog is another agent's, each question is a call; while the replies are the
 same, the answer is put together as `prepared` does it. Fresh rows are answered from by `node_addresses` or else by

@@ -1,4 +1,4 @@
-"""What a DNS name asks for: the look-up that must be made, or the answer that needs none. Pure.
+"""Parses a DNS name into a plan: the look-up that must be made, or the answer that needs none. Pure.
 
 The rules are those of Consul 1.10, and of later versions where they are presented.
 """

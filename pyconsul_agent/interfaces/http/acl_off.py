@@ -1,4 +1,4 @@
-"""`/v1/acl/` and what else manages tokens: all of it answers that ACLs are off."""
+"""The routes of `/v1/acl/` and of other token management while ACLs are off: all answer that they are."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ROUTES = (
 
 
 class ACLsOff:
-    """The handlers, of which there is one."""
+    """Gives the same refusal on all these routes."""
 
     def routes(self) -> list[Route]:
         return [

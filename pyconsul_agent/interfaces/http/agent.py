@@ -57,7 +57,7 @@ class Identity(Record):
 
 
 class AgentEndpoints(Handlers):
-    """The handlers."""
+    """Reports on this agent and its members, and has it join, leave and reload."""
 
     def __init__(self, identity: Identity, delegate: Delegate, actions: AgentActions, defaults: Defaults) -> None:
         super().__init__(defaults)

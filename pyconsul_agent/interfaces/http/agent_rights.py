@@ -1,4 +1,7 @@
-"""What is asked of those who change or see services and checks of this agent. Raises PermissionDenied or HTTPError."""
+"""ACL checks for requests that change or read this agent's services and checks.
+
+Raises PermissionDenied or HTTPError.
+"""
 
 from __future__ import annotations
 

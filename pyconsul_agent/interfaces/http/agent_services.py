@@ -72,7 +72,7 @@ FAULTS: Mapping[About, tuple[int, str]] = {
 
 
 class AgentServices(Handlers):
-    """The handlers. They see only the registry, and who asks."""
+    """Manages this agent's services and checks. The handlers see only the registry, and who asks."""
 
     def __init__(self, registry: Registry, defaults: Defaults, tokens: TokenResolver | None = None) -> None:
         """`tokens` None: ACLs are off."""

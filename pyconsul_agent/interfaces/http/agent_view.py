@@ -1,4 +1,4 @@
-"""How the agent's own services, checks and members look in JSON. Pure."""
+"""The JSON forms of the agent's own services, checks and members. Pure."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ def service_request(
 
 
 class Catalog(CachingHandlers):
-    """The handlers."""
+    """Registers, deregisters and lists nodes and services, by RPCs to the servers."""
 
     def routes(self) -> list[Route]:
         return [

@@ -1,4 +1,4 @@
-"""Changes of the journal, and the plan of a rollback, as users see them."""
+"""The JSON forms of the journal's changes and of a rollback plan."""
 
 from __future__ import annotations
 

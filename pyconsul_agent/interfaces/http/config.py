@@ -144,7 +144,7 @@ def _with_member(shown: Ordered, name: str, empty: Any, *, after: str) -> Ordere
 
 
 class ConfigEntries(ServerHandlers):
-    """The handlers."""
+    """Writes, reads, lists and deletes config entries."""
 
     def routes(self) -> list[Route]:
         single = (("GET", self.read), ("DELETE", self.delete))

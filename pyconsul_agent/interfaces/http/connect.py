@@ -32,7 +32,7 @@ GATEWAY_MODES = ("", "none", "local", "remote")
 
 
 class Connect(ServerHandlers):
-    """The handlers."""
+    """Serves compiled discovery chains, and the datacenters' mesh gateways."""
 
     def routes(self) -> list[Route]:
         chain = (("GET", self.chain), ("POST", self.chain))

@@ -39,7 +39,7 @@ class LeafSource(Protocol):
 
 
 class CAEndpoints(CachingHandlers):
-    """The handlers."""
+    """Serves roots and leaf certificates, and reads and sets the CA's configuration."""
 
     def __init__(self, caller: Caller, defaults: Defaults, cache: Cache, leaves: LeafSource) -> None:
         super().__init__(caller, defaults, cache)

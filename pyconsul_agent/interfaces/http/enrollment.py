@@ -1,4 +1,4 @@
-"""`/v1/operator/enrollment/`: what the `cluster` commands ask. Only enrolled agents have these routes."""
+"""`/v1/operator/enrollment/`: the routes behind the `cluster` commands. Only enrolled agents have these routes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REMOVAL_REPEATS_MAX = 3
 
 
 class EnrollmentEndpoints:
-    """The handlers. Each is one call of the leader."""
+    """Manages the cluster's machines and their credentials. Each handler is one call of the leader."""
 
     def __init__(self, delegate: Delegate, defaults: Defaults) -> None:
         self._delegate = delegate

@@ -24,7 +24,7 @@ FIRE = "/v1/event/fire/"
 
 
 class EventEndpoints(ServerHandlers):
-    """The handlers. `uuid` makes identities."""
+    """Fires and lists user events. `uuid` makes their IDs."""
 
     def __init__(
         self,

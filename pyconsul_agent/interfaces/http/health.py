@@ -45,7 +45,7 @@ STREAMING = 1
 
 
 class Health(CachingHandlers):
-    """The handlers."""
+    """Lists checks by node, service or status, and instances with their checks."""
 
     def routes(self) -> list[Route]:
         return [

@@ -38,7 +38,7 @@ NOT_FOUND = "Intention not found"
 
 
 class Intentions(ServerHandlers):
-    """The handlers."""
+    """Manages intentions, and matches and checks them against services."""
 
     def routes(self) -> list[Route]:
         exact = (("GET", self.exact), ("PUT", self.put_exact), ("DELETE", self.delete_exact))

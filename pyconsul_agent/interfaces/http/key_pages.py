@@ -1,4 +1,7 @@
-"""Pages of `?keys` and `?recurse`. Servers that know no pages send the whole tree, and it is cut here."""
+"""Pagination of KV listings with `?keys` and `?recurse`.
+
+Servers that know no pages send the whole tree, and it is cut here.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class _Body(GoStruct):
 
 
 class Keyring:
-    """The handlers."""
+    """Lists, installs, activates and removes gossip keys."""
 
     def __init__(self, delegate: Delegate, defaults: Defaults) -> None:
         self._delegate = delegate

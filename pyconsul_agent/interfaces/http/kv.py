@@ -34,7 +34,7 @@ RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "
 
 
 class KV:
-    """The handlers. `value_bytes_max` is `limits.kv_max_value_size`."""
+    """Reads, writes and deletes keys. `value_bytes_max` is `limits.kv_max_value_size`."""
 
     def __init__(self, caller: Caller, defaults: Defaults, *, value_bytes_max: int = 512 * 1024) -> None:
         self._caller = caller

@@ -49,7 +49,7 @@ def in_order(value: Any) -> Any:
 
 
 class MetricsEndpoints:
-    """The handlers."""
+    """Serves the current metrics, their history, and a stream of them."""
 
     def __init__(self, metrics: Metrics, defaults: Defaults) -> None:
         self._metrics = metrics

@@ -43,7 +43,7 @@ TOO_MANY_REQUESTS = 429
 
 
 class Operator(ServerHandlers):
-    """The handlers."""
+    """Shows and changes the raft configuration and autopilot's, and reports usage."""
 
     def __init__(self, caller: Delegate, defaults: Defaults) -> None:
         super().__init__(caller, defaults)

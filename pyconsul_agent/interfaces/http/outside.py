@@ -1,4 +1,4 @@
-"""What lies outside `/v1/`: the root, the web interface and `/debug/pprof/`.
+"""The HTTP paths outside `/v1/`: the root, the web interface and `/debug/pprof/`.
 
 No answer here holds anything of the request.
 """

@@ -13,7 +13,7 @@ from pyconsul_agent.structs.requests import WAIT_DEFAULT, QueryMeta
 
 
 class Peering(Handlers):
-    """The handlers."""
+    """Answers each list of peering with an empty one."""
 
     def routes(self) -> list[Route]:
         return [

@@ -45,7 +45,7 @@ EXPLAIN = "/explain"
 
 
 class PreparedQueries(CachingHandlers):
-    """The handlers."""
+    """Manages, explains and executes prepared queries."""
 
     def routes(self) -> list[Route]:
         one = (("GET", self.get), ("PUT", self.update), ("DELETE", self.delete))

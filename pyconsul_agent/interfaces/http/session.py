@@ -35,7 +35,7 @@ NO_SESSION = "00000000-0000-0000-0000-000000000000"
 
 
 class Sessions(ServerHandlers):
-    """The handlers."""
+    """Creates, renews, destroys and lists sessions."""
 
     def routes(self) -> list[Route]:
         return [

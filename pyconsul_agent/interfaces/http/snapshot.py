@@ -11,7 +11,7 @@ from pyconsul_agent.structs.snapshot import RESTORE, SAVE, nothing
 
 
 class Snapshot:
-    """The handlers."""
+    """Saves and restores snapshot archives."""
 
     def __init__(self, snapshotter: Snapshotter, defaults: Defaults) -> None:
         self._snapshotter = snapshotter

@@ -1,4 +1,4 @@
-"""`/v1/status/`: the leader, the raft peers, and (ours) what is wrong."""
+"""`/v1/status/`: the leader, the raft peers, and (ours) the diagnosis."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class DiagnosingCaller(Caller, Protocol):
 
 
 class Status:
-    """The handlers. Only the diagnosis needs a token."""
+    """Reports the leader, the peers and the diagnosis. Only the diagnosis needs a token."""
 
     def __init__(self, caller: DiagnosingCaller, defaults: Defaults, findings: CurrentFindings) -> None:
         self._findings = findings

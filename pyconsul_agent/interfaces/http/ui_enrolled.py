@@ -30,7 +30,10 @@ LOGIN_TOKEN = ACLToken(
 
 
 class EnrolledUI(ServerHandlers):
-    """The handlers. A code is in this agent's memory alone, and is worth no more than the token that asked for it."""
+    """Issues and redeems login codes, and lists the machines' certificates.
+
+    A code is in this agent's memory alone, and is worth no more than the token that asked for it.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""`/v1/internal/ui/`: what web interfaces ask for: nodes and services with their checks, summed up."""
+"""`/v1/internal/ui/`: summaries of nodes and services with their checks, for web interfaces."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class InternalUI(ServerHandlers):
-    """The handlers."""
+    """Serves the summaries of nodes and services that web interfaces show."""
 
     def __init__(
         self, delegate: Delegate, defaults: Defaults, *, ui_enabled: bool = True, domains: Sequence[str] = ()

@@ -1,4 +1,4 @@
-"""Who may use the legacy RPC while ACLs are on: each command asks for what its HTTP route asks for."""
+"""Enforces ACLs on the legacy RPC: each command requires the permissions of its HTTP route."""
 
 from __future__ import annotations
 

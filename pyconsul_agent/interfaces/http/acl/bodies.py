@@ -1,4 +1,4 @@
-"""Bodies of requests about ACLs. Raises HTTPError with Consul's text."""
+"""Decodes the bodies of ACL requests. Raises HTTPError with Consul's text."""
 
 from __future__ import annotations
 

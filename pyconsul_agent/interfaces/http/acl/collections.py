@@ -1,4 +1,4 @@
-"""Policies, roles, binding rules and auth methods: four kinds of rows that are listed, read, written and removed alike.
+"""The shared list, read, write and delete routes of ACL policies, roles, binding rules and auth methods.
 
 What differs stands in the table `COLLECTIONS`.
 """
@@ -100,7 +100,7 @@ def deleting(what: str) -> Iterator[None]:
 
 
 class Rows(ServerHandlers):
-    """The handlers of one kind."""
+    """Lists, reads, writes and deletes one kind of ACL rows."""
 
     def __init__(self, kind: Collection, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)

@@ -1,4 +1,4 @@
-"""The routes that are only there with ACLs on."""
+"""Assembles the HTTP routes that exist only with ACLs on."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ DESTROY, INFO, CLONE = "/v1/acl/destroy/", "/v1/acl/info/", "/v1/acl/clone/"
 
 
 class LegacyTokens(ServerHandlers):
-    """The handlers."""
+    """Manages tokens that carry their own rules."""
 
     def routes(self) -> list[Route]:
         return [

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.acl_requests import ACLLoginParams, ACLLoginRequest,
 
 
 class Logins(ServerHandlers):
-    """The handlers."""
+    """Exchanges an auth method's credential for a token, and deletes that token at logout."""
 
     def routes(self) -> list[Route]:
         return [

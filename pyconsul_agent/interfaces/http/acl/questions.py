@@ -1,4 +1,4 @@
-"""What is asked about ACLs without changing them: old rules in today's words, bare decisions, replication."""
+"""Read-only ACL routes: translation of legacy rules, authorization decisions, replication status."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ QUESTIONS_MAX = 64
 
 
 class Questions(ServerHandlers):
-    """The handlers."""
+    """Translates legacy rules, decides accesses, and reports on replication."""
 
     def routes(self) -> list[Route]:
         decisions = VALID.judged("nothing: the caller's own permissions are the answer")

@@ -21,7 +21,7 @@ PREVIEW = "/v1/acl/templated-policy/preview/"
 
 
 class TemplatedPolicies(Handlers):
-    """The handlers."""
+    """Lists, shows and previews the built-in policy templates."""
 
     def routes(self) -> list[Route]:
         access = needs("acl:read")

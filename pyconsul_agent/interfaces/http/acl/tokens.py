@@ -34,7 +34,7 @@ FILTERS = ("policy", "role", "authmethod", "servicename")
 
 
 class Tokens(ServerHandlers):
-    """The handlers."""
+    """Bootstraps ACLs, and manages tokens."""
 
     def routes(self) -> list[Route]:
         return [

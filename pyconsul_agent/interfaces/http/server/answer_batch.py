@@ -1,4 +1,4 @@
-"""Answers that are ready, written in groups.
+"""Batches the writes of HTTP responses that are ready at the same time.
 
 Making several answers and then writing them costs less processor time than a system call after each; for answers that
 are only repeated it does not. A connection is busy until its answer is written, so no later answer overtakes it.
@@ -17,7 +17,7 @@ ANSWERS_MAX = 12
 
 
 class AnswerBatch:
-    """Of one HTTP server."""
+    """Collects one HTTP server's finished responses until they are written together."""
 
     def __init__(self, log: Log) -> None:
         self._log = log

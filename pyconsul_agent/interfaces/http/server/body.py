@@ -1,4 +1,4 @@
-"""A request's body that its handler takes as it arrives, with a bound on what waits for it."""
+"""Streams a request's body to its handler as it arrives, with a bounded buffer."""
 
 from __future__ import annotations
 

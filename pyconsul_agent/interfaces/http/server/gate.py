@@ -1,4 +1,4 @@
-"""Who asks over HTTP: judged here for what an agent answers itself. Servers judge the calls that they are sent."""
+"""Enforces ACLs on the HTTP routes that an agent answers itself. Servers judge the calls that they are sent."""
 
 from __future__ import annotations
 

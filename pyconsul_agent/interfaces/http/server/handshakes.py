@@ -1,4 +1,4 @@
-"""What HTTPS puts before a connection: its TLS handshake, with bounds on time and number, and a line if it fails."""
+"""The TLS handshakes of HTTPS connections, bounded in time and number; a failure is logged."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HANDSHAKES_MAX = 4096
 
 
 class Handshakes:
-    """Of one listener. `limit` tells how many one client may have under way."""
+    """Runs the TLS handshakes of one listener. `limit` tells how many one client may have under way."""
 
     def __init__(self, tls: AgentTLS, log: Log, clock: Clock, *, timeout_s: float, limit: Callable[[], int]) -> None:
         self._tls = tls

@@ -77,7 +77,7 @@ class _KeyRead:
 
 
 class KeyReads:
-    """Of one HTTP server."""
+    """Answers one HTTP server's reads of single keys without running their handler."""
 
     def __init__(
         self,

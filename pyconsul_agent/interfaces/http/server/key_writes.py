@@ -63,7 +63,7 @@ class _DryRun:
 
 
 class KeyWrites:
-    """Of one HTTP server."""
+    """Proposes one HTTP server's writes of single keys without running their handler."""
 
     def __init__(self, path: WritePath, pipeline: Pipeline, cache: RequestCache, date: Callable[[], bytes]) -> None:
         self._writes = path.writes

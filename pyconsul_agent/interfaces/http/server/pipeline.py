@@ -1,4 +1,4 @@
-"""What every request goes through: path rules, routing, refusals, its handler, errors, common headers.
+"""The pipeline of every HTTP request: path rules, routing, refusals, its handler, errors, common headers.
 
 * `locate` runs when a request's head is complete, before its body is read: it cleans the path as Go's mux does and
   finds the route.

@@ -1,4 +1,4 @@
-"""Requests out of bytes: the httptools parser and the rules that it does not know.
+"""Parses HTTP requests with httptools, and adds the rules that it does not know.
 
 httptools calls the `on_...` methods while `feed` runs. What was read goes to a `Sink`, in order. The rules:
 

@@ -1,4 +1,4 @@
-"""Routes, and how a path finds its own.
+"""HTTP routes, and the table that matches a path to one.
 
 A pattern is exact, or a prefix when it ends in `/`; the longest match wins. A prefix asked for without its slash is
 redirected to the one with it. The methods stand in the order in which `Allow` names them.

@@ -50,7 +50,7 @@ _View = tuple[tuple[Any, ...], bytes | _Pieces]
 
 
 class SharedJSON:
-    """Of one pipeline."""
+    """One pipeline's cache of rendered JSON, found by the rows that it was made of."""
 
     def __init__(self) -> None:
         self._views = Recent[Hashable, tuple[_View, ...]](ROWS_MAX)

@@ -1,4 +1,4 @@
-"""Shortcuts of HTTP, behind one hook: requests that are answered without a run of their handler.
+"""The one hook for the fast paths of HTTP, which answer requests without running their handler.
 
 Each gives the answer of the general path (`agent.plain_reads`, `agent.plain_writes`) and leaves to it whatever it
 cannot do exactly. `PYCONSUL_SHORTCUTS=0` switches them off (docs/internals/decisions/0016-plain-reads.md).
@@ -29,7 +29,7 @@ class ShortcutParts(Record):
 
 
 class Shortcuts:
-    """Of one HTTP server."""
+    """Offers one HTTP server's requests to its fast paths."""
 
     def __init__(
         self,

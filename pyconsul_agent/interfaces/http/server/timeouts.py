@@ -1,4 +1,4 @@
-"""How long an HTTP client may keep the server waiting, and the deadline of a connection."""
+"""The time-outs of HTTP connections: how long a client may keep the server waiting."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Headers of distributed tracing differ in every request, so that none would be found in `request_cache`.
+"""Strips the headers of distributed tracing, which differ in every request and would defeat `request_cache`.
 
 No handler of KV, catalog, health or status reads them: a request to these means the same without them.
 """

@@ -1,4 +1,4 @@
-"""The HTTP server: where it listens, who may connect, and what its connections share.
+"""The HTTP server: its listeners, the admission of connections, and the state that they share.
 
 Everything above sees frozen requests and plain responses; what the bytes are is the business of `reader`, `connection`
 and `rendering`. A client over its connection limit gets a 429 and is closed.
