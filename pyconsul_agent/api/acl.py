@@ -1,4 +1,7 @@
-"""Access control. `create_*` makes a thing; `replace_*` sets every field anew, so what is left out is cleared."""
+"""The client's ACL calls.
+
+`create_*` makes a thing; `replace_*` sets every field anew, so what is left out is cleared.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The agent that the client speaks with: its services and checks, maintenance, members."""
+"""The client's calls to `/v1/agent`: the local agent's services and checks, maintenance, members."""
 
 from __future__ import annotations
 

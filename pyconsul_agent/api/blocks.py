@@ -1,4 +1,4 @@
-"""Where the block of a `with` statement runs, so that stopping it hits nothing else.
+"""Finds the thread or task that runs the body of a `with` statement, so that an interrupt hits nothing else.
 
 The thread or task that entered a block need not be in it: a generator is suspended inside its block, and a pool runs
 `__enter__` as a job of its own. So a block is known by the frame that has the statement.

@@ -1,4 +1,7 @@
-"""Callers perform calls over a transport. They are all that the client's coroutines ever wait for."""
+"""Callers, which perform the client's calls over a transport.
+
+They are all that the client's coroutines ever wait for.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A call as a value: the request, and how its answer is read. No I/O."""
+"""`Call`, an API call as a value: the HTTP request, and how its answer is read. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where a Consul is and how to speak with it: the one reader of Consul's environment variables."""
+"""The client's connection settings, and the one reader of Consul's environment variables."""
 
 from __future__ import annotations
 

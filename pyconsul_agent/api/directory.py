@@ -1,4 +1,4 @@
-"""Where the name of a service leads: the one core of the connector, the transport and the adapter."""
+"""Resolves service names to passing instances, for the aiohttp connector, httpx transport and requests adapter."""
 
 from __future__ import annotations
 

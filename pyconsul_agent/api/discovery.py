@@ -1,4 +1,7 @@
-"""Service names as hosts, for every HTTP library: the choice of instances, and when the next may be tried. No I/O."""
+"""Client-side load balancing for every HTTP library: service names as hosts, the choice of instances, retries.
+
+No I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Imports of libraries that may be missing."""
+"""Imports of optional dependencies, which may be missing."""
 
 from __future__ import annotations
 

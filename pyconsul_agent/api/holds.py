@@ -1,4 +1,4 @@
-"""The one lock, over a session and a key, as Consul's Go client uses them: all exclude one another.
+"""The distributed lock on a session and a key, compatible with that of Consul's Go client.
 
 The key is acquired for the session. Its flags say whether it is a lock or a semaphore (`semaphores.py`).
 

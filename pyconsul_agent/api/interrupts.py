@@ -1,4 +1,7 @@
-"""Stopping a block from outside: a task is cancelled, a thread is interrupted. `blocks` says where the block runs."""
+"""Interrupts the body of a `with` statement from outside, by cancelling its task or raising in its thread.
+
+`blocks` says where the block runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys and values."""
+"""The client's calls to the key-value store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What this process has itself changed or read of services. No I/O.
+"""Records the changes of services that this process made or saw, so that outdated instance tables are read again.
+
+No I/O.
 
 A watch hears of a change a moment after whoever made it. So that a program which changes an instance's health, or sees
 it changed, never calls that service by the state before, a table of instances that is behind this news is read again.

@@ -1,4 +1,4 @@
-"""A program's own entry in the catalog, for as long as it runs."""
+"""Registers the running program as a service, and keeps it registered for as long as it runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The one semaphore, as Consul's Go client has it. `holds` has the rules that it shares with the lock.
+"""The distributed semaphore, compatible with that of Consul's Go client.
+
+`holds` has the rules that it shares with the lock.
 
 Each contender holds a key of its own below the prefix, and the list of holders at `<prefix>/.lock` is changed by
 compare-and-set.

@@ -1,4 +1,4 @@
-"""Services that stand in the catalog for a program under test, with a health that the test decides."""
+"""Stand-in service instances for tests, with a health that the test decides."""
 
 from __future__ import annotations
 

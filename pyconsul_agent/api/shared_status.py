@@ -1,4 +1,4 @@
-"""The status that a program gives itself, shared by all processes that keep its entry."""
+"""The health status that a program sets for itself, shared by all processes that keep its registration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests that must end although their caller is cancelled, or whose answer may be lost on the way."""
+"""Shields requests from cancellation, and repeats idempotent ones whose answer was lost."""
 
 from __future__ import annotations
 

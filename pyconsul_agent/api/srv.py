@@ -1,4 +1,4 @@
-"""Where a name leads by Consul's DNS interface. Over TCP, since an answer by UDP has three instances at most."""
+"""SRV look-ups at Consul's DNS interface. Over TCP, since an answer by UDP has three instances at most."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A table: the result of one read, kept current by a watch on stale reads and still served while Consul is away."""
+"""`Table`, a cached read: a watch on stale reads keeps it current, and it is still served while Consul is away."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all transports share: the form of a request and of its answer, and how long to wait for it."""
+"""The transport protocols and their shared parts: requests, replies and time-outs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Blocking queries as an endless series of values."""
+"""`Watch`: repeated blocking queries as an iterator of values."""
 
 from __future__ import annotations
 

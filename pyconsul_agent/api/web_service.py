@@ -1,4 +1,4 @@
-"""A web application's entry in the catalog, tied to the start and stop of its framework. Imports none of them."""
+"""Registers a web application as a service between the start and the stop of its framework. Imports none of them."""
 
 from __future__ import annotations
 

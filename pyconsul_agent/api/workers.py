@@ -1,4 +1,4 @@
-"""The processes of one host that share an entry of the catalog, so that only the last of them removes it.
+"""Tracks the worker processes of one host that share a registration, so that only the last one deregisters.
 
 Each holds a shared lock on a file, which the kernel releases however the process ends. The file has their status.
 """

@@ -1,4 +1,4 @@
-"""Making certificates: an authority, and certificates of it with the names and uses that Consul wants.
+"""Creates a CA and agents' certificates, with the names and key usages that Consul expects.
 
 The library is imported when the first one is made. Everything comes as PEM: (certificate, key).
 """

@@ -1,4 +1,4 @@
-"""Programs that a command starts: by the user's shell or directly, with our streams, and what became of them."""
+"""Child processes of commands: starts them, by the user's shell or directly, with our streams; reports their exit."""
 
 from __future__ import annotations
 

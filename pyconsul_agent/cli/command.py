@@ -1,4 +1,4 @@
-"""What a command is: its flags, its help, a function; and what it gets: streams, environment, the HTTP client."""
+"""`Command` (flags, help and a function) and the `Context` that it runs in: streams, environment, HTTP client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values of keys as a person reads them at a terminal: on one line, or as a difference."""
+"""Formats KV values for a terminal: as a one-line preview, or as a diff."""
 
 from __future__ import annotations
 

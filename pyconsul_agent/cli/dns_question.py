@@ -1,4 +1,4 @@
-"""One question to an agent's DNS, for diagnosis."""
+"""Sends one test query to an agent's DNS interface, for diagnosis."""
 
 from __future__ import annotations
 

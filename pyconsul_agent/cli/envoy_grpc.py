@@ -1,4 +1,4 @@
-"""How Envoy reaches its agent: the gRPC address and its TLS, from the flags of `connect envoy` and from the agent."""
+"""Derives the agent's gRPC address and TLS settings for Envoy, from the flags of `connect envoy` and the agent."""
 
 from __future__ import annotations
 

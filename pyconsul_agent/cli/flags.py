@@ -1,4 +1,4 @@
-"""Go's flag rules, and usage text in Go's layout. Knows no command and opens nothing.
+"""Parses command-line flags by Go's rules, and writes usage text in Go's layout. Knows no command and opens nothing.
 
 One or two dashes; `-x=v` or `-x v` (the value may start with a dash); a boolean takes a value only by `=`; parsing
 stops at the first argument that is not a flag, and at `--`, which is dropped; a single `-` is an argument. The last one

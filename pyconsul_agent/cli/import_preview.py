@@ -1,4 +1,4 @@
-"""Where the agent would stop `kv import`, for its dry run. It only reads."""
+"""The dry run of `kv import`: finds the keys that the agent would refuse. It only reads."""
 
 from __future__ import annotations
 

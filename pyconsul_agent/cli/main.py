@@ -1,4 +1,4 @@
-"""The program: finds the command, imports only its module, runs it.
+"""The entry point of the command line: finds the command, imports only its module, runs it.
 
 `pyconsul version` must not pay for aiohttp or asyncio; so the table below holds names and one-line descriptions, and a
 command's module is imported when the command runs.

@@ -1,4 +1,4 @@
-"""The program of `lock` as a process group of its own: ended as a whole, guarded, and given the terminal on demand."""
+"""Runs the child of `lock` in its own process group: ended as a whole, guarded, and given the terminal on demand."""
 
 from __future__ import annotations
 

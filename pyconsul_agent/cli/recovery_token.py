@@ -1,4 +1,4 @@
-"""`recovery.token` of an agent on this machine, for the commands that must work without servers."""
+"""Reads `recovery.token` of an agent on this machine, for the commands that must work without servers."""
 
 from __future__ import annotations
 

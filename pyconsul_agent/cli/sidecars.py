@@ -1,4 +1,4 @@
-"""`-sidecar-for` of the commands that run a proxy."""
+"""Finds the sidecar proxy that `-sidecar-for` names, for the commands that run a proxy."""
 
 from __future__ import annotations
 

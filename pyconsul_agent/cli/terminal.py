@@ -1,4 +1,4 @@
-"""What only a person at a terminal sees: colors, and a line that says how far a transfer is.
+"""Colors and progress lines, shown only at a terminal.
 
 A pipe, a file, `NO_COLOR` or `TERM=dumb` get the plain bytes that scripts know.
 """

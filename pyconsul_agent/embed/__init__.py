@@ -1,4 +1,4 @@
-"""Whole agents inside another program: `Agent` and `Cluster` of the package's front door.
+"""Agents embedded in another program: the `Agent` and `Cluster` that the top-level package exports.
 
 See docs/guides/embedded-agents.md.
 

@@ -1,4 +1,4 @@
-"""`Agent`: one agent for the program around it, which may do what it likes with its own thread and loop."""
+"""`Agent`: one agent embedded in a program, which stays free to use its own thread and event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Python's values as an agent takes them."""
+"""Converts Python values, such as paths and durations, to the plain values of an agent's configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`sync.Agent` and `sync.Cluster`: each does everything by its twin with asyncio, and waits for it."""
+"""`sync.Agent` and `sync.Cluster`: blocking wrappers of the asyncio classes."""
 
 from __future__ import annotations
 

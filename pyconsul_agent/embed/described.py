@@ -1,4 +1,4 @@
-"""Where an agent of this process is, and how it does."""
+"""The addresses, token, log and status of an embedded agent, as properties that need no waiting."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Consul that runs already, ours or another, in the place of an agent of this process; tests can use either."""
+"""`RunningAgent`: lets tests use a Consul that runs already, ours or another, in place of an embedded agent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults on demand: what the agents of one thread share of them, and what each agent has."""
+"""Fault injection for embedded agents: the network that the agents of one thread share, and each one's machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a Consul holds, in a few lines, for the reader of a failed test."""
+"""A short summary of a Consul's nodes, services and keys, for the report of a failed test."""
 
 from __future__ import annotations
 

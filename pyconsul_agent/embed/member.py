@@ -1,4 +1,4 @@
-"""An agent through all its lives: what it keeps when it ends and starts again is its place, its name and its disk."""
+"""One embedded agent across restarts, which keeps its address and ports, its name and its disk."""
 
 from __future__ import annotations
 

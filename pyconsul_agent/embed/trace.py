@@ -1,4 +1,4 @@
-"""The HTTP requests that programs have sent to an agent."""
+"""Records the HTTP requests that programs send to an embedded agent."""
 
 from __future__ import annotations
 

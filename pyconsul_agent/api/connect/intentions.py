@@ -1,4 +1,4 @@
-"""Who may call a service. Decided from a copy of its intentions, since a handshake cannot wait for the agent."""
+"""Authorizes callers of a service from a local copy of its intentions, since a handshake cannot wait for the agent."""
 
 from __future__ import annotations
 

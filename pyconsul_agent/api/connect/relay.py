@@ -1,4 +1,4 @@
-"""Bytes both ways between a plain socket and one with TLS, with half-close and back pressure.
+"""Relays bytes both ways between a plain socket and one with TLS, with half-close and back pressure.
 
 On sockets, not transports: all connections of a thread share their buffers, and one keeps only what its receiver has
 not taken yet. That includes OpenSSL's memory BIOs, which never shrink: **every method that uses them leaves both

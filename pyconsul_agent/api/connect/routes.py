@@ -1,4 +1,4 @@
-"""Where an accepted connection goes: inbound to the local service, outbound to an instance of an upstream."""
+"""Routes accepted connections: inbound to the local service, outbound to an instance of an upstream."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The course of one request on either transport: its deadline, its lane, and when it is sent again. No I/O."""
+"""The deadline, connection lane and retries of one request, for both transports. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bounds on connections: each kind of request has a lane, so that a burst of one kind delays no other. No I/O."""
+"""Connection limits by kind of request ("lanes"), so that a burst of one kind delays no other. No I/O."""
 
 from __future__ import annotations
 

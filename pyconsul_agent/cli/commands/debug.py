@@ -1,4 +1,4 @@
-"""`debug`: what an agent is, sees and logs, over a while, in a folder or an archive, for those who are to help."""
+"""`debug`: captures an agent's state and log over a period, in a folder or an archive, for support."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""`healthcheck`: does this agent's HTTP answer? For the image's HEALTHCHECK, which pays for a Python start every time.
+"""`healthcheck`: tests whether this agent's HTTP API answers.
+
+For the image's HEALTHCHECK, which pays for a Python start every time.
 
 Any status counts as up: a lone server that waits for its peers is not ill. So this asks with one socket and reads one
 line, and imports nothing else.

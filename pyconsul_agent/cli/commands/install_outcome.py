@@ -1,4 +1,4 @@
-"""The end of `install`: what `troubleshoot` sees of the new service, and the lines for the operator."""
+"""The report at the end of `install`: `troubleshoot`'s view of the new service, and the lines for the operator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`lock`: run a program while a lock, or a place of a semaphore, is ours."""
+"""`lock`: run a program while holding a lock or a slot of a semaphore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`maint`: maintenance mode of the node or of a service; without a switch, what is in it."""
+"""`maint`: switch maintenance mode of the node or a service; without a switch, list what is in maintenance."""
 
 from __future__ import annotations
 

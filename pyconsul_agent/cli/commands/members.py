@@ -1,4 +1,4 @@
-"""`members`: who is in the cluster, as the agent's gossip sees it."""
+"""`members`: list the cluster's members, as the agent's gossip sees them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`version`."""
+"""`version`: print the program's version."""
 
 from __future__ import annotations
 

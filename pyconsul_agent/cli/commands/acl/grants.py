@@ -1,4 +1,4 @@
-"""What a token or role is given (policies, roles, identities, templated policies): its flags, merging, printing."""
+"""The policies, roles, identities and templated policies of a token or role: their flags, merging and printing."""
 
 from __future__ import annotations
 

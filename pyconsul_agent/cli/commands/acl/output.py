@@ -1,4 +1,4 @@
-"""How ACL objects are printed: labelled lines, or JSON with the fields and the order of Consul's Go client."""
+"""Prints ACL objects: as labelled lines, or as JSON with the fields and the order of Consul's Go client."""
 
 from __future__ import annotations
 

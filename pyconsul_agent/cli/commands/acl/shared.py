@@ -1,4 +1,4 @@
-"""What all ACL commands do alike: requests, finding an object by the start of its ID, reading input, failing."""
+"""Helpers of the ACL commands: requests, look-up by ID prefix, input and errors."""
 
 from __future__ import annotations
 
