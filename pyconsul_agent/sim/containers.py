@@ -1,4 +1,4 @@
-"""Containers instead of machines: who starts is given an address and a name, who stops loses them, as with Docker."""
+"""A simulated container network: as with Docker, a node gets an address and a name at its start and loses them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ IMAGE: Mapping[str, Any] = {"rejoin_after_leave": True, "search_network": True, 
 
 
 class Node(Protocol):
-    """A `cluster.Node`."""
+    """The part of a `cluster.Node` that the container network uses."""
 
     name: str
     ip: str
@@ -27,7 +27,7 @@ class Node(Protocol):
 
 
 class Cluster(Protocol):
-    """A `cluster.Cluster`."""
+    """The part of a `cluster.Cluster` that the container network uses."""
 
     world: World
 

@@ -1,4 +1,4 @@
-"""What goes wrong, when and for how long: drawn from the seed before anything happens, so that it can be printed."""
+"""The schedule of faults in a simulation, drawn from the seed beforehand so that it can be printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What clients asked for and what they were told; and what the replicated log made of it. The checkers' only input."""
+"""The record of a simulation: the clients' operations with their results, and the entries of the replicated log.
+
+The checkers' only input.
+"""
 
 from __future__ import annotations
 

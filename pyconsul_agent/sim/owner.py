@@ -1,4 +1,4 @@
-"""To which simulated process a callback belongs.
+"""Tracks the simulated process that owns each callback.
 
 asyncio copies the current `contextvars` context into every task and every callback handle. The root task of a simulated
 process starts in a context in which `OWNER` is set, so everything that grows out of it carries the mark, and the loop

@@ -1,4 +1,4 @@
-"""One seed: draw the options, run the cluster under load and faults, heal, require life, judge the history.
+"""Runs one seed: draws the options, runs the cluster under load and faults, heals, checks liveness and history.
 
 Safety first (the watching checkers speak at once), then liveness: all faults are healed, and within fixed times there
 must be a leader, writes must pass, all servers must hold the same state and all agents must see each other alive.

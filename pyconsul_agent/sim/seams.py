@@ -1,4 +1,4 @@
-"""The network as its sockets see it; `net.SimNetwork` implements it, and knows the classes of the sockets."""
+"""The protocol of the simulated network, for its sockets; `net.SimNetwork` implements it and imports them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul_agent.sim.loop import SimLoop
 
 
 class Network(Protocol):
-    """See `net.SimNetwork`."""
+    """Reachability, latency and scheduling, as sockets ask them of `net.SimNetwork`."""
 
     loop: SimLoop
     random: random.Random

@@ -1,4 +1,4 @@
-"""Seeded clients: they use the agents' HTTP as programs do, from a machine of their own, and write down what they see.
+"""The simulation's seeded clients: they call the agents' HTTP API from a machine of their own and record results.
 
 Values are unique, so that a value names its write. Each worker does one thing after the other; a request without an
 answer is `info`, and its worker goes on under the same number, because the checkers look at intervals only.

@@ -1,4 +1,5 @@
-"""One invariant a file. Those that watch are called at once while the cluster runs; the others judge a history.
+"""The invariant checkers of the simulator, one module for an invariant or two related ones.
 
-All raise `sim.history.Violation`, whose text begins with the invariant's name (docs/internals/reliability.md).
+Those that watch are called at once while the cluster runs; the others judge a history. All raise
+`sim.history.Violation`, whose text begins with the invariant's name (docs/internals/reliability.md).
 """

@@ -1,4 +1,4 @@
-"""Nobody is left without a leader while a quorum runs: it comes within a fixed time."""
+"""Checks that a leader is elected within a fixed time whenever a quorum runs."""
 
 from __future__ import annotations
 

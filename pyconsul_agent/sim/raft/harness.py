@@ -1,4 +1,4 @@
-"""The raft core among simulated disks and a lossy network, with its promises checked after every step.
+"""Simulates raft cores alone, on simulated disks and a lossy network, and checks invariants after every step.
 
 No asyncio, no real time: a heap of (time, number, action). A run is a pure function of its seed. The invariants are I1
 to I8 of docs/internals/reliability.md (one leader a term, log matching, leader completeness, equal state machines,

@@ -1,4 +1,4 @@
-"""One simulated raft server (disk, state machine) and the judge that knows what must never happen.
+"""One simulated raft server (disk, state machine), and the checker of raft's safety invariants.
 
 Used by the random harness and by the scenario scripts; it must not know how messages travel.
 """
