@@ -1,4 +1,7 @@
-"""Plain reads at a server, of its own agent and of others. Implements `agent.plain_reads.Reads`."""
+"""The fast path for simple reads at a server, for its own agent and for others.
+
+Implements `agent.plain_reads.Reads`.
+"""
 
 from __future__ import annotations
 
@@ -148,7 +151,7 @@ class ServerReads:
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, answered: Answered) -> None:
-        """Answer or pass on a call that came over the network: a `runtime.rpc.plain_calls.ServePlain`."""
+        """Answer or pass on a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
         outcome: bytes | RPCError | None = None
         request = None
         if name in METHODS and len(body) <= CALL_BYTES_MAX and NOT_BLOCKING in body:

@@ -1,4 +1,4 @@
-"""Which nodes the latest commits changed, so that a view of the catalog need not be read whole again."""
+"""Tracks the nodes that recent commits changed, so that a view of the catalog need not be read whole again."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ class ChangedNodes:
 
     def __init__(self) -> None:
         self.position = 0
-        """How many changes were noted in all."""
+        """How many changes were noted in all: one for each node of each commit. Never decreases."""
         self._latest: deque[bytes] = deque(maxlen=CHANGES_MAX)
+        """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 
     def note(self, touched: Iterable[Touch]) -> None:
         """A commit."""
