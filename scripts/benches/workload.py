@@ -3,7 +3,7 @@
 Of each make three servers and a client agent run, with ACLs that deny by default, verified TLS between them and a
 gossip key. All requests go to the client agent, which is made to ask the leader, with an application's token. `watch-*`
 is 1000 blocked reads, counted from the change until the last has the first bytes of its answer. The goal is 1.5 times
-Consul's rate.
+Consul's rate. With `--enrolled`, ours is founded by `-init` and compared with ours as it is set up by hand too.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ from scripts.benches.frame import (
     Load,
     Make,
     Meter,
+    Server,
     fleet,
+    leader_of,
     makes,
     need_wrk,
     parser,
+    peers_of,
     side_by_side,
     until,
     wrk,
@@ -54,25 +57,40 @@ RULES = "".join(
 )
 
 
-def settings(folder: Path, role: str) -> list[str]:
-    """The flags of a server or a client."""
-    config = {
-        "log_level": "warn", "encrypt": "cg8StVXbQJ0gPvMd9o7yrg==", "limits": {"http_max_conns_per_client": 5000},
+def write_settings(folder: Path, role: str) -> None:
+    """The configuration of a server, a client, or any enrolled agent."""
+    config = {"log_level": "warn", "limits": {"http_max_conns_per_client": 5000}}
+    config |= {"acl": {"tokens": {"master": ROOT, "default": ROOT}}} if role == "enrolled" else {
+        "encrypt": "cg8StVXbQJ0gPvMd9o7yrg==",
         "acl": {"enabled": True, "default_policy": "deny", "tokens": {"master": ROOT, "agent": ROOT, "default": ROOT}},
         "verify_incoming_rpc": True, "verify_outgoing": True, "verify_server_hostname": True,
         "ca_file": f"{folder}/consul-agent-ca.pem", "cert_file": f"{folder}/dc1-{role}-consul-0.pem",
         "key_file": f"{folder}/dc1-{role}-consul-0-key.pem",
     }  # fmt: skip
     (folder / f"{role}.json").write_text(json.dumps(config))
-    return [f"-config-file={folder}/{role}.json"]
+
+
+def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
+    """Servers and client with the certificates in `folder`."""
+    servers = agents.cluster(make, 3, [f"-config-file={folder}/server.json"])
+    return servers, agents.client(make, servers, [f"-config-file={folder}/client.json"])
+
+
+def enrolled(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
+    """Servers and client that enroll with the files of `cluster prepare` in `folder`."""
+    shared = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s"]
+    first = agents.start(make, ["-init", f"-init-file={folder}/init.secret", *shared])
+    joining = [f"-join-token-file={folder}/server.token", f"-retry-join={first.address}", *shared]
+    servers = [first, agents.start(make, joining), agents.start(make, joining)]
+    until(lambda: leader_of(first) != "" and peers_of(first) == len(servers), START_TIMEOUT_S, "not all have enrolled")
+    return servers, agents.client(make, servers, [f"-join-token-file={folder}/client.token", shared[0]])
 
 
 class Site:
     """The cluster of one make, filled. `agents` begins with the client."""
 
-    def __init__(self, agents: Fleet, of_servers: list[str], of_client: list[str], make: Make) -> None:
-        servers = agents.cluster(make, 3, of_servers)
-        self.client = client = agents.client(make, servers, of_client)
+    def __init__(self, servers: list[Server], client: Server) -> None:
+        self.client = client
         self.agents, self.datacenter = [client, *servers], Datacenter(servers, client)
         until(lambda: client.name.encode() in client.tried("GET", "/v1/catalog/nodes")[1], START_TIMEOUT_S, "no client")
         ask(client, "PUT /v1/acl/policy", {"Name": "app", "Rules": RULES})
@@ -169,17 +187,21 @@ def main(arguments: list[str]) -> int:
     """Run the cases."""
     options = parser(__doc__, rounds=5, seconds=2)
     options.add_argument("cases", nargs="*", metavar="CASE")
+    options.add_argument("--enrolled", action="store_true", help="ours is an enrolled cluster")
     chosen = options.parse_args(arguments)
     if unknown := [case for case in chosen.cases if case not in CASES]:
         options.error(f"no case {', '.join(unknown)}; there are {', '.join(CASES)}")
     need_wrk()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with makes(chosen) as found, tempfile.TemporaryDirectory() as folder, fleet(chosen, multiplier=5) as agents:
-        for words in ("ca create", "cert create -server", "cert create -client"):
-            command, environ = [*found[0].command, "tls", *words.split()], {"PYTHONPATH": str(found[0].folder)}
+        for words in ("tls ca create", "tls cert create -server", "tls cert create -client", "cluster prepare -out ."):
+            command, environ = [*found[0].command, *words.split()], {"PYTHONPATH": str(found[0].folder)}
             subprocess.run(command, cwd=folder, env=environ, stdout=subprocess.DEVNULL, check=True)
-        flags = settings(Path(folder), "server"), settings(Path(folder), "client")
-        sites = side_by_side(found, partial(Site, agents, *flags))
+        for role in ("server", "client", "enrolled"):
+            write_settings(Path(folder), role)
+        ways = {found[0].label: enrolled} if chosen.enrolled else {}
+        found += [replace(found[0], label="by-hand")] if chosen.enrolled else []
+        sites = side_by_side(found, lambda make: Site(*ways.get(make.label, by_hand)(agents, Path(folder), make)))
 
         def measure(name: str, label: str, seconds: float) -> Load:
             site = sites[label]
