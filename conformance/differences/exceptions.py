@@ -220,18 +220,19 @@ def _stays_in_maintenance(found: Difference, steps: Steps) -> bool:
     return found.real == "<absent>" and found.ours["CheckID"] == f"_service_maintenance:{found.ours['ServiceID']}"
 
 
+PAGE = "reference/differences.md"
 NODE_WRITE = r"/v1/(catalog/register|txn) "
 EXCEPTIONS = [
     Documented(
-        "internals/rpc.md",
-        "so a server of ours has a higher one than a Consul in the same cluster",
+        PAGE,
+        "`X-Consul-Index` can be higher than Consul's in the same cluster.",
         Case(
             r"^index: .* higher$",
         ),
     ),
     Documented(
-        "internals/acl.md",
-        "| Hidden keys, nodes and a node's hidden services | answered as absent ones",
+        PAGE,
+        "Hidden keys, nodes and services of a node look as if they did not exist.",
         Case(
             r"^watch: @catalog/node index did not rise$|^index: @?catalog/node(-services)? lower$",
             holds=lambda found, _: str(found.ours).split()[-1] == "1",
@@ -239,21 +240,21 @@ EXCEPTIONS = [
         Case(r"^status: 200 for 409 |^answer: \.Errors rows$", r"^PUT /v1/txn .*\(token ", _misses_only_gets),
     ),
     Documented(
-        "internals/acl.md",
-        "| `/v1/catalog/node/` | services are judged by name;",
+        PAGE,
+        "`/v1/catalog/node/` hides services by their name.",
         Case(r"^answer: @catalog/node \.Services\.\*$", holds=_is_judged_by_name),
     ),
     Documented(
-        "internals/acl.md",
-        "| A catalog registration without service and checks | needs `node:write`, even if it changes nothing |",
+        PAGE,
+        "| A catalog registration without service and checks | `node:write`, even if it changes nothing |",
         Case(
             r"^status: 403 for 200 ",
             r'/v1/catalog/register (?!.*"(Service|Checks?)": (\{"|\[\{))',
         ),
     ),
     Documented(
-        "reference/differences.md",
-        "| Services and checks in a transaction | keep every field",
+        PAGE,
+        "Services and checks keep every field when a transaction writes them.",
         Case(
             r"^(state|answer): .*\.(TaggedAddresses|SocketPath|Locality|Connect|Upstreams|Type|Definition"
             r"|ExposedPort|Services?\.(Kind|Proxy))\b|^status: 409 for 200 .* upstream ",
@@ -262,20 +263,20 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "reference/differences.md",
-        "refused too, but status and error may be those of another of the faults, or have other words",
+        PAGE,
+        "Both refuse the request, but we may report another of its faults, or use other words.",
         Case(r"^status: 403 for 500 .*Cannot delete non"),
         Case(r"^text: ", holds=_has_other_words),
         Case(r"^answer: \.Errors rows$", r"\(token ", _names_only_unknown_instances),
     ),
     Documented(
-        "guides/checks.md",
-        "`replace-existing-checks` leaves a service in maintenance.",
+        PAGE,
+        "A service stays in maintenance, even with `replace-existing-checks`.",
         Case(r"^state: agent/checks \.\*$", r"\?replace-existing-checks", _stays_in_maintenance),
     ),
     Documented(
-        "reference/versions.md",
-        "| Changing `proxy-defaults` | validated by the protocol in `Config`; an equal entry is not written again |",
+        PAGE,
+        "A change of `proxy-defaults` is validated by the protocol in its `Config`.",
         Case(
             r"^status: (200 for 500|500 for 200) |^text: |^state: config \.(ModifyIndex|Hash)$"
             r"|^answer: true for false$",
@@ -284,8 +285,8 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "reference/versions.md",
-        "| A `cas` of a node or check that fails for another cause than its index | aborts the transaction |",
+        PAGE,
+        "A transaction aborts when a `cas` of a node or check fails for another cause than its index.",
         Case(
             r"^status: 409 for 200 |^answer: \.Errors rows$|^state: ",
             r'"(Node|Check)": \{"Verb": "cas"',
@@ -293,8 +294,8 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "reference/versions.md",
-        "| One name in two letter cases: a node's, an instance's ID and its check's `ServiceID`, or a service in the",
+        PAGE,
+        "A name in two letter cases is one name.",
         Case(
             r"^(state|answer): .*\.(Node|ModifyIndex)$",
             NODE_WRITE + r'.*"Node": "[nN]1"',
@@ -310,8 +311,8 @@ EXCEPTIONS = [
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
     Documented(
-        "reference/versions.md",
-        "| A change of `SocketPath` or `Locality` alone | is stored | is passed over |",
+        PAGE,
+        "A change of `SocketPath` or `Locality` alone is stored.",
         Case(
             r"^(state|answer): .*\.(SocketPath|Locality)\b",
             NODE_WRITE,
@@ -319,8 +320,8 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "reference/versions.md",
-        "| Nodes and checks in a snapshot | are restored as they were",
+        PAGE,
+        "Nodes and checks are restored from a snapshot as they were",
         Case(r"^state: health/state \.Service(Name|Tags)\b", r"PUT /v1/snapshot"),
         Case(
             r"^state: catalog/(nodes |node-services \.Node)\.Locality$",
@@ -329,8 +330,8 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "internals/mesh.md",
-        "`*` covers these services under every presented version, whatever the order of writes.",
+        PAGE,
+        "A gateway's `*` covers the same services in any order of writes.",
         Case(
             r"^state: catalog/gateway-services "
             r"(rows|null for .*|.* for null|\.(FromWildcard|CAFile|SNI|Hosts|Service\.Name|ServiceKind|\w+Index))$",
@@ -342,8 +343,8 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "internals/mesh.md",
-        "| `Internal.ServiceTopology` | Only proxies whose own registration says so count as transparent",
+        PAGE,
+        "The topology of a service can list other neighbors than in Consul.",
         Case(
             r"^answer: internal/ui/service-topology \.(Up|Down)streams( rows|\..*)$",
             holds=_is_left_out_of_the_topology,
@@ -357,8 +358,8 @@ EXCEPTIONS = [
         ),
     ),
     Documented(
-        "internals/mesh.md",
-        "| `match` and `check` of intentions | ignore the source's letter case, and hold for a service with a",
+        PAGE,
+        "`match` and `check` of intentions ignore the letter case of the source",
         Case(r"^answer: connect/intentions/match \.\*$", holds=lambda found, _: (found.ours, found.real) == ([], None)),
         Case(
             r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",
