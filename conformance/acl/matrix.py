@@ -4,7 +4,7 @@
 given, and the calls. A call's `before` and `after` are done with the management token, so that rows do not depend on
 each other; `see` names what is noted of a JSON answer.
 `golden/acl/answers.json` is server -> request -> answer -> tokens. `differences.json` has, in the same form, the
-answers that differ on purpose (docs/internals/acl.md#differences).
+answers that differ on purpose (docs/reference/differences.md#access-control).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Commands and records of later servers with parts that we do not know (docs/reference/versions.md#unknown-data).
+"""Commands and records of later servers with parts that we do not know (docs/reference/differences.md#unknown-data).
 
 They are committed, so they cannot be refused to their sender: each is kept, or its loss is noted by name.
 """

@@ -1,6 +1,6 @@
 """Reports why servers of this datacenter may come to hold different states, or already do.
 
-See docs/reference/versions.md#unknown-data.
+See docs/reference/differences.md#unknown-data.
 """
 
 from __future__ import annotations

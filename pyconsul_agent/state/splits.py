@@ -1,6 +1,6 @@
 """Records the commands that a server of Consul applies differently from ours, by a fault of its own.
 
-See docs/reference/versions.md#mixed-servers.
+See docs/reference/differences.md#mixed-servers.
 
 The notes are no part of the state. They end with a restore, which makes all servers equal again.
 """
