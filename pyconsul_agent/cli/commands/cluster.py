@@ -176,19 +176,24 @@ def _follow(context: Context, progress: Any) -> None:
             shown.add(name)
             context.say(f"    {name}")
         context.out.flush()
-        progress = _next_progress(context)
+        progress = _next_progress(context, generation)
     for each in progress["Machines"]:
         state = "up" if each["Alive"] else "away, it catches up when it returns"
         context.say(f"{each['Name']}: {state_of_files(each) if each.get('Ends') else state}")
 
 
-def _next_progress(context: Context) -> Any:
+def _next_progress(context: Context, generation: int) -> Any:
+    """A deposed leader, or one that has just restored a snapshot, may tell of an earlier generation."""
     for _ in range(FAILED_POLLS_MAX):
         time.sleep(POLL_S)
         try:
-            return ask(context, "GET", "machines")
+            progress = ask(context, "GET", "machines")
         except APIError as error:
             cause = str(error)
+            continue
+        if progress["Generation"] >= generation:
+            return progress
+        cause = "they tell of an earlier state"
     raise Failure(f"The servers go on, but their progress cannot be read: {cause}")
 
 

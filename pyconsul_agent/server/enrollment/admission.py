@@ -163,6 +163,8 @@ class Admission(Family):
     @serves(enrollment.TOKEN_LIST)
     async def list(self, request: OperatorRequest) -> JoinTokens:
         """The join tokens that have not ended."""
+        if not self._is_ready():
+            raise NoLeader
         uses, now = Counter(each.join_token for each in self._rows.machines()), self._now()
         return JoinTokens(tokens=tuple(_shown(row, uses[row.id]) for row in self._rows.join_tokens() if row.ends > now))
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.record import replace
@@ -34,9 +36,9 @@ FORGOTTEN_LOOK_S = 0.2
 
 
 class Rotation(Family):
-    """Everything here is the leader's."""
+    """Everything here is the leader's. `is_ready`: whether it has applied all that was committed before."""
 
-    def __init__(self, core: Core, rows: Rows, roll: Roll, holdings: Holdings) -> None:
+    def __init__(self, core: Core, rows: Rows, roll: Roll, holdings: Holdings, is_ready: Callable[[], bool]) -> None:
         self._raft = core.raft
         self._lan = core.lan
         self._store = core.store
@@ -46,12 +48,15 @@ class Rotation(Family):
         self._rows = rows
         self._roll = roll
         self._holdings = holdings
+        self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
         """Term and generation, since when they last, and when the CA is to be replaced."""
 
     @serves(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
         """The stage, and how far each machine is."""
+        if not self._is_ready():
+            raise NoLeader
         return self._progress()
 
     @serves(enrollment.ROTATE)

@@ -61,7 +61,7 @@ class EnrollmentService:
         self._admission = Admission(
             rows, self._roll, self._log, now=lambda: holdings.now, token_bytes=env.token_bytes, is_ready=is_ready
         )
-        self._rotation = Rotation(core, rows, self._roll, holdings)
+        self._rotation = Rotation(core, rows, self._roll, holdings, is_ready)
         self._issuer = Issuer(rows, self._roll, now=lambda: holdings.now, servers=self._gossip_addresses)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 

@@ -139,3 +139,8 @@ def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
         "Rotated the gossip key",
     ]
     assert "real  consul  its files have ended" in run("credentials", ["-list"], done)[1]
+
+
+def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
+    code, out, _, asked = run("remove", ["c"], progress(5, "shut", ""), progress(4, "", ""), progress(9, "", ""))
+    assert (code, len(asked)) == (0, 3) and "Removed c" in out
