@@ -12,9 +12,9 @@ pytestmark = pytest.mark.long
 
 
 def failures(answers):
-    """All but successes, and the refusal that the page announces for the instant of a transfer."""
+    """All but successes."""
     assert answers["true"] > answers.total() / 2, answers
-    return [each for each in answers.elements() if each != "true" and "leadership transfer in progress" not in each]
+    return [each for each in answers.elements() if each != "true"]
 
 
 def members(cluster):

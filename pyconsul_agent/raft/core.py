@@ -462,6 +462,11 @@ class Raft:
         heard = [now - s.peers[server.id].contact for server in s.voting() if server.id in s.peers]
         return max((gap for gap in heard if gap <= s.config.leader_lease_timeout_s), default=None)
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this leader is handing over, and so refuses proposals."""
+        return self._s.transfer is not None
+
     def lease_valid(self, now: float) -> bool:
         """Whether this leader may answer a default read without a round (promise P3).
 

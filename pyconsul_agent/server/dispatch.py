@@ -19,7 +19,16 @@ from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import DecodeError, NoLeader, NotLeader, RaftError, RPCError, Unsent
+from pyconsul_agent.errors import (
+    DecodeError,
+    LeadershipTransferInProgress,
+    NoLeader,
+    NotLeader,
+    RaftError,
+    Retryable,
+    RPCError,
+    Unsent,
+)
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
@@ -89,6 +98,7 @@ class Dispatcher:
         datacenter: str,
         primary_datacenter: str = "",
         is_leaving: Callable[[], bool] = lambda: False,
+        is_transferring: Callable[[], bool] = lambda: False,
         settled: Callable[[], bool],
         version: Callable[[str], int],
         caught_up: Callable[[], bool] = lambda: True,
@@ -109,6 +119,7 @@ class Dispatcher:
         self._datacenter = datacenter
         self._primary = primary_datacenter or datacenter
         self._is_leaving = is_leaving
+        self._is_transferring = is_transferring
         self._settled = settled
         self._version = version
         self._caught_up = caught_up
@@ -214,7 +225,7 @@ class Dispatcher:
 
     def takes_writes(self) -> bool:
         """Whether a write for this datacenter would be proposed here."""
-        return self._leadership.is_leader and not self._is_leaving()
+        return self._leadership.is_leader and not (self._is_leaving() or self._is_transferring())
 
     async def prove(self) -> None:
         """As `Consistency.prove`."""
@@ -339,6 +350,9 @@ class Dispatcher:
         the start-up barrier is through; that takes milliseconds, or there is no quorum.
         """
         method, consistency = endpoint.method, self._consistency
+        if method.write and self._is_transferring():
+            # compat: Consul refuses it. Held before it begins, since one that makes several entries cannot be repeated.
+            raise Retryable(str(LeadershipTransferInProgress()))
         if not method.is_read:
             return self._with_meta(method, await endpoint.run(request))
         await consistency.before(request)

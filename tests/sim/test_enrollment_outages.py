@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections import Counter
 
 from tests.sim.enrollment_support import ROUTES, remove, simulate
 
@@ -26,5 +27,28 @@ def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
 
         await asyncio.gather(*map(ask, servers))
         assert min(told) >= begun["Generation"]
+
+    simulate(scenario)
+
+
+def test_a_transfer_of_the_lead_fails_no_write_and_makes_none_twice():
+    async def scenario(site):
+        nodes = await site.whole()
+        admin, answers = site.admin, Counter()
+
+        async def write(node, line):
+            while not transfers.done():
+                answers[line, (await site.said(line, "{}", at=node, token=admin))[0]] += 1
+
+        async def transfer():
+            for _ in range(3):
+                await asyncio.sleep(0.05)
+                await site.said("POST /v1/operator/raft/transfer-leader", at=nodes[3], token=admin)
+
+        transfers, lines = asyncio.create_task(transfer()), ("PUT /v1/kv/a", "PUT /v1/session/create")
+        await asyncio.gather(*(write(node, line) for node in nodes for line in lines))
+        assert sum("leadership acquired" in line for line in site.log) == 4
+        assert set(answers) == {(line, 200) for line in lines}
+        assert len(await site.ok("GET /v1/session/list")) == answers[lines[1], 200]
 
     simulate(scenario)

@@ -257,6 +257,11 @@ class RaftNode:
         return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())
 
     @property
+    def is_transferring(self) -> bool:
+        """Whether this leader is handing over, and so refuses proposals."""
+        return self.running and self._raft.is_transferring
+
+    @property
     def term(self) -> int:
         """Current term."""
         return self._raft.term
