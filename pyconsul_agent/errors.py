@@ -308,6 +308,10 @@ class StartAgain(ConsulError):
     """An agent must be stopped and made anew, in the same process."""
 
 
+class Removed(ConsulError):
+    """This machine was removed from its cluster: no further start can succeed."""
+
+
 class StorageError(ConsulError):
     """Durable storage failed. Never retried: the process must stop."""
 

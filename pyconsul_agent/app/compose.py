@@ -43,7 +43,7 @@ from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Contexts, Issued, contents, load_contexts
-from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, StartAgain
+from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, Removed, StartAgain
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import Gate
@@ -59,6 +59,8 @@ if TYPE_CHECKING:
 
 START_AGAIN = -1
 """In place of an exit code: whoever runs the agent stops it, and makes another."""
+REMOVED = 78
+"""The exit code of a removed machine, which the systemd unit does not restart."""
 
 
 class Agent:
@@ -508,5 +510,5 @@ class Agent:
             return
         self._log.error("fatal error, stopping", error=str(error))
         self.failure = str(error)
-        self.exit_code = 1
+        self.exit_code = REMOVED if isinstance(error, Removed) else 1
         self.finished.set()

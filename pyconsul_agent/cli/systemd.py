@@ -39,6 +39,8 @@ ExecReload=/bin/kill -HUP $MAINPID
 Environment=PYCONSUL_CLEAN_STOP=1
 Restart=on-failure
 RestartSec=5
+# The exit code of a machine that `cluster remove` has shut out.
+RestartPreventExitStatus=78
 TimeoutStopSec=20
 LimitNOFILE=65536
 # DNS on port 53, where it is wanted.

@@ -11,7 +11,7 @@ from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, reason_of
+from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
@@ -162,7 +162,7 @@ class Renewal:
                     failed(error)
                     continue
                 if reply.is_removed:
-                    self._removed(ConsulError(reply.refusal))
+                    self._removed(Removed(reply.refusal))
                     return None
                 if reply.refusal:
                     failed(ConsulError(reply.refusal))
