@@ -48,6 +48,8 @@ RECHECK_S = 10.0
 """Between two checks of the agent's tokens, and two attempts at what was refused that requests bring about."""
 PATIENCE_S = 1.5
 """For each call, and for the disk."""
+CATCH_UP_S = 20.0
+"""In this time an enrolled machine with an old gossip key has fetched the new one, or has learned of its removal."""
 
 
 class Findings:
@@ -117,7 +119,7 @@ class Findings:
             others = [member for member in others if _is_server(member)]
         asked_at = clock.monotonic()
         await node.reports.ask([each for each in others if each.status is MemberStatus.ALIVE and release_of(each)])
-        seen = Observations(node=options.node_name, is_server=options.server)
+        seen = Observations(node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None)
         for observe in (self._with_leader, self._with_tokens, self._with_disk):
             seen = await observe(seen)
         if not isinstance(node, ClientNode):
@@ -128,7 +130,7 @@ class Findings:
             peers=tuple(self._peer(member, asked_at) for member in others),
             join_error=self._join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
-            wrong_keys=node.wrong_keys(),
+            wrong_keys=node.wrong_keys(CATCH_UP_S if seen.is_enrolled else 0.0),
             lifetimes=tuple(self._certificates.lifetimes()),
             unfit_certificates=tuple(self._certificates.unfit()),
             acls=options.acl.default_policy if options.acl.enabled else ACLS_OFF,

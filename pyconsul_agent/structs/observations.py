@@ -102,6 +102,7 @@ class Observations(Record, kw_only=True):
     node: str
     wall_s: float = 0.0
     is_server: bool = False
+    is_enrolled: bool = False
     peers: tuple[Peer, ...] = ()
     server: ServerObservations = field(default_factory=ServerObservations)
     leaderless: str = ""

@@ -4,7 +4,9 @@ import asyncio
 import json
 from collections import Counter
 
-from tests.sim.enrollment_support import ROUTES, remove, simulate
+import pytest
+
+from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 
 
 def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
@@ -50,5 +52,37 @@ def test_a_transfer_of_the_lead_fails_no_write_and_makes_none_twice():
         assert sum("leadership acquired" in line for line in site.log) == 4
         assert set(answers) == {(line, 200) for line in lines}
         assert len(await site.ok("GET /v1/session/list")) == answers[lines[1], 200]
+
+    simulate(scenario)
+
+
+async def found_at(site, node):
+    """The actions by kind."""
+    return {each["Kind"]: each["Action"] for each in (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"]}
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["missed a rotation", "removed"])
+def test_a_machine_that_comes_once_with_an_old_gossip_key_is_no_finding(is_removed):
+    async def scenario(site):
+        server = await site.found()
+        client = await site.join(await site.token())
+        client.kill()
+        await (remove(site, client.name) if is_removed else rotate(site, "gossip"))
+        await site.settled()
+        client.start()
+        await asyncio.sleep(10)
+        assert any("No installed keys" in line for line in site.log)
+        assert await found_at(site, server) == {}
+
+    simulate(scenario)
+
+
+def test_an_agent_that_keeps_a_wrong_gossip_key_is_named_with_a_cure_that_enrollment_allows():
+    async def scenario(site):
+        server = await site.found()
+        site.cluster.add("stranger", "10.0.0.9", server=False, retry_join=["10.0.0.1"]).start()
+        await asyncio.sleep(45)
+        action = (await found_at(site, server))["gossip-key-wrong"]
+        assert "enroll" in action and "`encrypt`" not in action
 
     simulate(scenario)

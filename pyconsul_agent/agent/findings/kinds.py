@@ -103,3 +103,22 @@ KINDS: Mapping[str, Kind] = {
 
 OTHER = Kind("Run `troubleshoot` on that machine.")
 """Of a kind that only a later release knows."""
+
+_RENEWS = (
+    "An enrolled agent renews its certificate by itself: check its clock, that it reaches a server's port 8300, and "
+    "its log. A certificate file of its configuration needs a new one and a reload."
+)
+_OR_REMOVE = "If it is gone for good, run `cluster remove` for it."
+ENROLLED_ACTIONS: Mapping[str, str] = {
+    "certificate-expired": _RENEWS,
+    "certificate-expiring": _RENEWS,
+    "certificate-refused": _RENEWS,
+    "gossip-key-wrong": (
+        "An enrolled agent fetches the key by itself once it reaches a server's port 8300. Stop one that was removed, "
+        "enroll a new one with a join token, and give a Consul agent new files from `cluster credentials -renew`."
+    ),
+    "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE}",
+    "server-missing": f"Read that server's log and start it. {_OR_REMOVE}",
+    "agent-failed": f"Start that agent. {_OR_REMOVE}",
+}
+"""In place of actions that an enrolled cluster refuses, or that would leave a machine enrolled."""

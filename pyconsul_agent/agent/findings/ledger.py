@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from pyconsul_agent.agent.findings.kinds import KINDS, OTHER
+from pyconsul_agent.agent.findings.kinds import ENROLLED_ACTIONS, KINDS, OTHER
 from pyconsul_agent.agent.findings.rules import Fault, faults_of_peers, own_faults
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
@@ -44,7 +44,7 @@ class Ledger:
         self.told = _public(own, seen)
         merged = sorted(_merged(own, seen), key=_rank)
         self._shown_since = since = _continued(self._shown_since, merged, now)
-        self.findings = tuple(_finding(fault, seen.wall_s - (now - since[_key(fault)])) for fault in merged)
+        self.findings = tuple(_finding(fault, seen, now - since[_key(fault)]) for fault in merged)
 
     @property
     def is_settling(self) -> bool:
@@ -57,7 +57,7 @@ class Ledger:
         shown = tuple(each for each in self.findings if each.node in ("", seen.node) or may_read(each.node))
         if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
             return shown
-        return *shown, _finding(Fault("nodes-hidden", UNKNOWN, "", "The token may not read every node."), seen.wall_s)
+        return *shown, _finding(Fault("nodes-hidden", UNKNOWN, "", "The token may not read every node."), seen)
 
 
 def _key(fault: Fault) -> Key:
@@ -72,14 +72,15 @@ def _continued(since: dict[Key, float], faults: Iterable[Fault], now: float) -> 
     return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
 
 
-def _finding(fault: Fault, since_s: float) -> Finding:
+def _finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
+    action = KINDS.get(fault.kind, OTHER).action
     return Finding(
         kind=_line(fault.kind),
         severity=fault.severity,
         node=_line(fault.node),
         summary=_line(fault.summary),
-        since=format_time(GoTime(int(max(since_s, 0)))),
-        action=KINDS.get(fault.kind, OTHER).action,
+        since=format_time(GoTime(int(max(seen.wall_s - age_s, 0)))),
+        action=ENROLLED_ACTIONS.get(fault.kind, action) if seen.is_enrolled else action,
     )
 
 

@@ -114,8 +114,8 @@ class LanMember:
     def gossip_encrypted(self) -> bool:
         return self._lan.is_encrypted
 
-    def wrong_keys(self) -> Mapping[str, str]:
-        return self._lan.wrong_keys()
+    def wrong_keys(self, lasting_s: float) -> Mapping[str, str]:
+        return self._lan.wrong_keys(lasting_s)
 
     @property
     def looks_for_others(self) -> bool:

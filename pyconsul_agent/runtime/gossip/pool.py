@@ -411,9 +411,9 @@ class GossipPool:
         """The keys in use."""
         return self._seal.keyring
 
-    def wrong_keys(self) -> dict[str, str]:
-        """The hosts whose last stream could not be read for its key, recently, and why."""
-        return self._driver.streams.wrong_keys()
+    def wrong_keys(self, lasting_s: float) -> dict[str, str]:
+        """The hosts whose streams could not be read for their key, recently and over `lasting_s`, and why."""
+        return self._driver.streams.wrong_keys(lasting_s)
 
     def members(self) -> list[Member]:
         """All members known, self, failed and left ones too, by name."""

@@ -63,19 +63,23 @@ class GossipStreams:
         self._answer = answer
         self._accepted = Shares(PUSH_PULL_STREAMS_MAX)
         self._opened = 0
-        self._wrong_keys: dict[str, tuple[str, float]] = {}
+        self._wrong_keys: dict[str, tuple[str, float, float]] = {}
+        """By host: the reason, and the times of the first and the last refusal in a row."""
 
-    def wrong_keys(self) -> dict[str, str]:
-        """The hosts whose last stream could not be read for its key, recently, and why."""
+    def wrong_keys(self, lasting_s: float) -> dict[str, str]:
+        """The hosts whose streams could not be read for their key, recently and over `lasting_s`, and why."""
         oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
-        return {host: reason for host, (reason, at) in sorted(self._wrong_keys.items()) if at > oldest}
+        noted = sorted(self._wrong_keys.items())
+        return {host: reason for host, (reason, first, last) in noted if last > oldest and last - first >= lasting_s}
 
     def _note_key(self, host: str, refusal: str) -> None:
-        self._wrong_keys.pop(host, None)
+        before = self._wrong_keys.pop(host, None)
         if refusal:
+            now = asyncio.get_running_loop().time()
+            first = before[1] if before and now - before[2] < WRONG_KEY_KEPT_S else now
             if len(self._wrong_keys) >= WRONG_KEYS_MAX:
                 del self._wrong_keys[next(iter(self._wrong_keys))]
-            self._wrong_keys[host] = refusal, asyncio.get_running_loop().time()
+            self._wrong_keys[host] = refusal, first, now
 
     # --- streams that peers open --------------------------------------------------------------------------------
 
