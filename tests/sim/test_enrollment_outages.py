@@ -86,3 +86,15 @@ def test_an_agent_that_keeps_a_wrong_gossip_key_is_named_with_a_cure_that_enroll
         assert "enroll" in action and "`encrypt`" not in action
 
     simulate(scenario)
+
+
+def test_a_removal_names_the_join_tokens_that_it_revokes():
+    async def scenario(site):
+        await site.found()
+        shared, _ = await site.token(), await site.token()
+        first, second = await site.join(shared), await site.join(shared)
+        (used,) = [each["ID"] for each in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"] if each["Uses"]]
+        assert (await remove(site, first.name))["RevokedTokens"] == [used]
+        assert not (await remove(site, second.name))["RevokedTokens"]
+
+    simulate(scenario)

@@ -77,6 +77,7 @@ class Rotation(Family):
     async def remove(self, request: OperatorRequest) -> Progress:
         """Begin the removal of a machine, unless that is under way."""
         async with self._roll.changing() as trust:
+            good = [each.id for each in self._rows.join_tokens() if each.ends > self._holdings.now]
             if (machine := self._rows.machine(request.subject)) is not None:
                 shut = stages.with_removed(trust, machine)
                 if machine.role == SERVER:
@@ -86,7 +87,8 @@ class Rotation(Family):
             elif request.subject.lower() not in map(str.lower, trust.leaving):
                 raise RPCError("no machine of that name is enrolled")
         is_thorough = self._rows.trust().removal == SERVER
-        return replace(self._progress(with_tokens=is_thorough), replaces_backup_key=is_thorough)
+        revoked = tuple(each for each in good if self._rows.join_token(each) is None)
+        return replace(self._progress(with_tokens=is_thorough), replaces_backup_key=is_thorough, revoked_tokens=revoked)
 
     async def advance(self) -> None:
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""

@@ -144,3 +144,8 @@ def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
 def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
     code, out, _, asked = run("remove", ["c"], progress(5, "shut", ""), progress(4, "", ""), progress(9, "", ""))
     assert (code, len(asked)) == (0, 3) and "Removed c" in out
+
+
+def test_a_removal_says_that_a_join_token_is_revoked(run):
+    out = run("remove", ["c"], progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, progress(6, "", ""))[1]
+    assert out.startswith("Join tokens that it knew are revoked: abc. ")
