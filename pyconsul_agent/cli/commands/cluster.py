@@ -14,7 +14,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.errors import DecodeError, NoLeader
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
@@ -24,14 +24,17 @@ ADMIN_FILE = "admin.token"
 POLL_S = 0.25
 FAILED_POLLS_MAX = 120
 """In a row. Some fail while a leader is elected or admin.token is replaced."""
+QUIET_POLLS = 20
+"""Of a stage, before it names the machines that it waits for."""
+NO_LEADER = str(NoLeader())
 REMOVAL_REPEATS_MAX = 6
 START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
 STAGES = {
     "shut": "Shutting the machine out",
     "spread": "Handing out the new secrets",
-    "switch": "Switching to them",
-    "drop": "Dropping the old ones",
+    "switch": "Switching to the new secrets",
+    "drop": "Dropping the old secrets",
 }
 DATA_DIR = Flag(
     "data-dir",
@@ -56,6 +59,8 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
         cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or give a token with acl:write"])
     elif answer.status == 404:
         cause = "this agent is not enrolled: its cluster was not founded with `agent -init`"
+    elif NO_LEADER in cause:
+        cause += "; `troubleshoot` says why. Repeat this when there is one"
     raise APIError(cause, answer.status)
 
 
@@ -87,7 +92,7 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> str:
         except APIError as error:
             if error.status == 403 and not context.api().connection.token:
                 refusals += 1
-            elif error.status and "No cluster leader" not in str(error):
+            elif error.status and NO_LEADER not in str(error):
                 raise
             if refusals > REFUSED_POLLS_MAX or time.monotonic() > deadline:
                 raise
@@ -148,7 +153,7 @@ def _begin_removal(context: Context, name: str) -> Any:
         try:
             return ask(context, "DELETE", "machines", {"Subject": name})
         except APIError as error:
-            if error.status not in (403, 500):  # 403: the removal is replacing admin.token
+            if error.status not in (403, 500) or NO_LEADER in str(error):  # 403: the removal is replacing admin.token
                 raise
         time.sleep(POLL_S)
     return ask(context, "DELETE", "machines", {"Subject": name})
@@ -166,31 +171,48 @@ def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
 
 def _follow(context: Context, progress: Any) -> None:
     """Show each stage and the machines that reach it, until there is none. Raises Failure."""
-    generation, shown = 0, set[str]()
     if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
         context.say(f"These follow no rotation, and need new files from `cluster credentials`: {', '.join(ended)}")
-    while progress["Stage"]:
-        if progress["Generation"] != generation:
-            generation, shown = progress["Generation"], set()
-            context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
-        current = (each["Name"] for each in progress["Machines"] if each["Current"] and not each.get("Ends"))
-        for name in (each for each in current if each not in shown):
-            shown.add(name)
-            context.say(f"    {name}")
-        context.out.flush()
-        progress = _next_progress(context, generation)
+    try:
+        while progress["Stage"]:
+            progress = _follow_stage(context, progress)
+    except KeyboardInterrupt:
+        context.complain("Interrupted. The servers go on by themselves.")
+        raise
     for each in progress["Machines"]:
         state = "up" if each["Alive"] else "away, it catches up when it returns"
         context.say(f"{each['Name']}: {state_of_files(each) if each.get('Ends') else state}")
 
 
+def _follow_stage(context: Context, progress: Any) -> Any:
+    """The first progress that is not of this one's stage."""
+    context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
+    generation, shown, polls = progress["Generation"], set[str](), 0
+    while progress["Stage"] and progress["Generation"] == generation:
+        agents = [each for each in progress["Machines"] if not each.get("Ends")]
+        for name in (each["Name"] for each in agents if each["Current"] and each["Name"] not in shown):
+            shown.add(name)
+            context.say(f"    {name}")
+        polls += 1
+        if polls == QUIET_POLLS and (
+            late := [each["Name"] for each in agents if each["Alive"] and not each["Current"]]
+        ):
+            context.say(f"    (waiting for {', '.join(late)})")
+        progress = _next_progress(context, generation)
+    return progress
+
+
 def _next_progress(context: Context, generation: int) -> Any:
     """A deposed leader, or one that has just restored a snapshot, may tell of an earlier generation."""
+    cause = ""
     for _ in range(FAILED_POLLS_MAX):
+        context.out.flush()
         time.sleep(POLL_S)
         try:
             progress = ask(context, "GET", "machines")
         except APIError as error:
+            if NO_LEADER in str(error) and NO_LEADER not in cause:
+                context.say("    (waiting for a leader)")
             cause = str(error)
             continue
         if progress["Generation"] >= generation:

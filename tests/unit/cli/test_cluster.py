@@ -25,7 +25,7 @@ def run(tmp_path, monkeypatch):
         def request(self, method, path, query=None, body=None):
             asked.append((self.connection.token, method, json.loads(body or "null")))
             answer = left.pop(0)
-            if isinstance(answer, APIError):
+            if isinstance(answer, BaseException):
                 raise answer
             return answer if isinstance(answer, Response) else Response(200, json.dumps(answer).encode())
 
@@ -149,3 +149,19 @@ def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
 def test_a_removal_says_that_a_join_token_is_revoked(run):
     out = run("remove", ["c"], progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, progress(6, "", ""))[1]
     assert out.startswith("Join tokens that it knew are revoked: abc. ")
+
+
+def test_without_a_leader_a_removal_ends_at_once_and_names_the_cure(run):
+    code, _, err, asked = run("remove", ["c"], Response(500, b"No cluster leader"))
+    assert (code, len(asked)) == (1, 1) and err.startswith("Error: No cluster leader; `troubleshoot` says why")
+
+
+def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
+    slow, leaderless = [progress(2, "spread", "")] * 2 * cluster.QUIET_POLLS, [Response(500, b"No cluster leader")] * 2
+    out = run("rotate ca", [], *slow, *leaderless, progress(5, "", ""))[1]
+    assert out.splitlines()[1:4] == ["    (waiting for a)", "    (waiting for a leader)", "a: up"]
+
+
+def test_an_interrupted_rotation_says_that_it_goes_on(run):
+    code, _, err, _ = run("rotate ca", [], progress(2, "spread", ""), KeyboardInterrupt())
+    assert (code, err) == (130, "Interrupted. The servers go on by themselves.\n")
