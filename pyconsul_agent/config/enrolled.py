@@ -8,6 +8,7 @@ from typing import Any
 
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Enrolled, Options
 from pyconsul_agent.env.base import Files
+from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import ConfigError, DecodeError, reason_of
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
@@ -107,7 +108,7 @@ def _token_text(files: Files, environ: Mapping[str, str], token: str | None, pat
     if path.lstrip().startswith("PYC1-"):
         raise ConfigError("a join token is given in place of the name of its file: use -join-token")
     try:
-        return files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX).decode("utf-8-sig", "replace")
+        return plain_text(files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX))
     except OSError as error:
         raise ConfigError(f"cannot read the join token: open {reason_of(error)}") from None
 

@@ -14,6 +14,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire.go.documents import text_of
 
 KEY_FILE = "backup.key"
 KEY_FILE_BYTES_MAX = 16 * 1024
@@ -32,8 +33,8 @@ def encode_keys(keys: Iterable[bytes]) -> bytes:
 def decode_keys(data: bytes) -> list[bytes]:
     """The keys of a key file. Raises DecodeError, which never quotes it."""
     try:
-        keys = [base64.b64decode(line, validate=True) for line in data.split()]
-    except ValueError:
+        keys = [base64.b64decode(line, validate=True) for line in text_of(data).split()]
+    except (ValueError, DecodeError):
         keys = []
     if {len(key) for key in keys} != {KEY_BYTES}:
         raise DecodeError(f"the key file is damaged, or is no {KEY_FILE}: copy it again")

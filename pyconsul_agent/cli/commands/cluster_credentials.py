@@ -15,6 +15,7 @@ from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import AUDIENCE, CONSUL, CREDENTIALS_AUDIENCE, HTTPS
 from pyconsul_agent.wire.go.gotypes import parse_duration
@@ -63,7 +64,7 @@ def _request(context: Context, folder: Path) -> str:
     own, earlier = folder / KEY, context.text("renew")
     source = Path(earlier, KEY) if earlier else own
     with opening(), failing(f"Error in {source}", ValueError):
-        key = issuing.load_key(source.read_text("ascii")) if earlier or own.exists() else issuing.make_key()
+        key = issuing.load_key(plain_text(source.read_bytes())) if earlier or own.exists() else issuing.make_key()
         pem = issuing.key_pem(key).encode()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(each != own or each.read_bytes() != pem for each in folder.iterdir()):

@@ -14,6 +14,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
+from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import DecodeError, naming
 from pyconsul_agent.runtime.enrollment.prepared import Prepared, prepare, read_prepared
 from pyconsul_agent.structs.base import seconds
@@ -71,7 +72,7 @@ def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
     for name, token in zip(TOKEN_FILES, prepared.tokens, strict=True):
         if not os.path.lexists(folder / name):
             _create(folder / name, f"{token}\n".encode())
-        elif (folder / name).read_bytes().strip() != token.encode():
+        elif plain_text((folder / name).read_bytes()).strip() != token:
             raise Failure(f"{folder / name} does not belong to {SECRET_FILE}: {cure}")
     return prepared
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.env import issuing
+from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
@@ -40,7 +41,7 @@ def prepare(datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Cal
 def read_prepared(data: bytes) -> Prepared:
     """Raises DecodeError, which never quotes the data."""
     try:
-        found = decode(Prepared, parse(data))
+        found = decode(Prepared, parse(plain_text(data).encode()))
         pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
         tokens = [(each.role, each.authority) for each in map(parse_join_token, found.tokens)]
         if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.fingerprint_of(found.authority) == pinned:

@@ -125,6 +125,7 @@ def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_r
     for flags, cause in (([], "is not empty"), ([f"-renew={first}"], "is not empty"), (["-renew=/none"], "no such")):
         code, _, err, asked = run("credentials", ["x", f"-out={first}", *flags])
         assert (code, asked, contents(first)) == (1, [], written) and cause in err
+    (first / "key.pem").write_text(key, "utf-16", newline="\r\n")
     assert run("credentials", ["x", f"-out={second}", f"-renew={first}"], ISSUED)[0] == 0
     assert written["key.pem"] == contents(second)["key.pem"] == key
 

@@ -43,3 +43,11 @@ def test_what_does_not_fit_is_refused_and_left_alone(tmp_path, capsys, name, fla
     assert main(["cluster", "prepare", "-out", str(tmp_path), *flags]) == 1
     assert cause in capsys.readouterr().err
     assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_files_may_be_saved_as_on_windows(tmp_path, encoding):
+    assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0
+    for name, text in contents(tmp_path).items():
+        (tmp_path / name).write_text(text, encoding, newline="\r\n")
+    assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0

@@ -102,3 +102,9 @@ def test_every_mistyped_character_is_noticed():
     for place, character in enumerate(TOKEN):
         with pytest.raises(DecodeError):
             parse_join_token(TOKEN[:place] + ("a" if character != "a" else "b") + TOKEN[place + 1 :])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+def test_a_token_file_may_be_saved_as_on_windows(options, tmp_path, encoding):
+    (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding)
+    assert options({"join-token-file": "token"}).enrolled.join_token.strip() == TOKEN

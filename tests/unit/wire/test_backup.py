@@ -39,3 +39,8 @@ def test_no_block_can_be_dropped_moved_changed_or_taken_from_another_backup():
 def test_a_damaged_key_file_is_refused(data):
     with pytest.raises(DecodeError, match="key file is damaged"):
         decode_keys(data)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+def test_a_key_file_may_be_saved_as_on_windows(encoding):
+    assert decode_keys(encode_keys([KEY, OTHER]).decode().replace("\n", "\r\n").encode(encoding)) == [KEY, OTHER]
