@@ -16,6 +16,7 @@ FALSE = {"", "0", "f", "false"}
 UUID_CHARACTERS = 36
 TOKEN_CHARACTERS_MAX = 64 * 1024
 NO_TOKEN = "the token is not one short line of text: give only its SecretID"  # noqa: S105
+NO_FILE = "a token is given in place of the name of its file: use CONSUL_HTTP_TOKEN"
 
 
 class BadVariable(ConfigError):
@@ -136,6 +137,8 @@ def _token(environ: Mapping[str, str]) -> str:
         with open(path, "rb") as file:
             token = text_of(file.read(4 * TOKEN_CHARACTERS_MAX + 8)).strip() or token
     except OSError as error:
+        if [len(part) for part in path.split("-")] == [8, 4, 4, 4, 12] and "/" not in path:
+            raise BadVariable("CONSUL_HTTP_TOKEN_FILE", NO_FILE) from None
         raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"open {path}: {(error.strerror or '').lower()}") from None
     except DecodeError:  # its text would show a part of the secret
         raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"{path} is neither UTF-8 nor UTF-16; {NO_TOKEN}") from None

@@ -6,11 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
+from pyconsul_agent import patterns
 from pyconsul_agent.cli.flags import Flag, Value, after_mistake, usage
 from pyconsul_agent.cli.terminal import RED, colored, paint
 
 if TYPE_CHECKING:
     from pyconsul_agent.cli.http_api import API
+
+JOIN_TOKEN = patterns.pattern(r"(PYC1-(?:server|client)-)[a-z2-7]+")
 
 CLIENT_FLAGS = (
     Flag("http-addr", "string", "Address of the agent's HTTP API: an IP or DNS name with a port, a URL, or unix:// "
@@ -69,12 +72,13 @@ class Context:
 
     def complain(self, text: str) -> int:
         """A line on stderr; gives exit code 1."""
+        text = without_join_tokens(text)
         self.err.write(f"{paint(text, RED) if colored(self.err, self.environ) else text}\n")
         return 1
 
     def misused(self, text: str) -> int:
         """A line and the usage on stderr; gives exit code 1."""
-        self.err.write(f"{text}\n\n{self.usage}")
+        self.err.write(f"{without_join_tokens(text)}\n\n{self.usage}")
         return 1
 
     def text(self, flag: str) -> str:
@@ -143,3 +147,8 @@ class Command:
     def after_mistake(self, call: str, flag: str) -> str:
         """What follows an error about a flag. `call` is how the command is called."""
         return after_mistake(call, self.all_flags(), flag)
+
+
+def without_join_tokens(text: str) -> str:
+    """For a message that repeats arguments, among which a join token may have slipped."""
+    return JOIN_TOKEN.sub(r"\1...", text)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, BinaryIO, TextIO
 
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import Command, Context, without_join_tokens
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import HelpAsked, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import reason_of
@@ -351,7 +351,7 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         context.out.write(context.usage)
         return 0
     except UsageError as error:
-        context.err.write(f"{error}\n{context.about_flag(error.flag)}")
+        context.err.write(f"{without_join_tokens(str(error))}\n{context.about_flag(error.flag)}")
         return 1
     context.values = with_defaults(flags, context.given)
     try:
@@ -392,7 +392,8 @@ def _unknown(program: str, group: str, words: Sequence[str]) -> str:
 
     similar = get_close_matches(words[0], [name.split()[-1] for name in _below(group)])
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
-    return f"\nThere is no command {quote(' '.join([program, *group.split(), words[0]]))}.{hint}\n"
+    named = without_join_tokens(" ".join([program, *group.split(), words[0]]))
+    return f"\nThere is no command {quote(named)}.{hint}\n"
 
 
 def _top_usage(program: str) -> str:

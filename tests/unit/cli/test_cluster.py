@@ -166,3 +166,20 @@ def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
 def test_an_interrupted_rotation_says_that_it_goes_on(run):
     code, _, err, _ = run("rotate ca", [], progress(2, "spread", ""), KeyboardInterrupt())
     assert (code, err) == (130, "Interrupted. The servers go on by themselves.\n")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        ["agent", "-retry-join", "-join-token", TOKEN.text()],
+        ["cluster", "token", f"-ttl={TOKEN.text()}"],
+        ["cluster", TOKEN.text()],
+        ["members", f"-token-file={TOKEN.text()}"],
+        ["members", "-token-file=5535b392-eac6-40e6-a8fd-67d2e58394d0"],
+    ],
+    ids=["after an empty variable", "as a value", "as a command", "as a file", "an ACL token as a file"],
+)
+def test_a_token_in_the_wrong_place_is_not_repeated(line):
+    out = io.StringIO()
+    assert main(line, out=out, err=out, environ={}) != 0
+    assert out.getvalue() and line[-1][-12:] not in out.getvalue()
