@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -96,5 +97,21 @@ def test_a_removal_names_the_join_tokens_that_it_revokes():
         (used,) = [each["ID"] for each in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"] if each["Uses"]]
         assert (await remove(site, first.name))["RevokedTokens"] == [used]
         assert not (await remove(site, second.name))["RevokedTokens"]
+
+    simulate(scenario)
+
+
+def test_a_login_address_outlasts_a_try_without_a_leader():
+    async def scenario(site):
+        first, *others, _ = await site.whole()
+        code = (await site.ok("POST /v1/internal/ui/login-code", at=first))["Code"].encode()
+        for server in others:
+            server.kill()
+        await asyncio.sleep(5)
+        login = partial(site.said, "POST /v1/internal/ui/login", code, at=first, token="")
+        assert await login() == (500, "No cluster leader")
+        others[0].start()
+        await site.serving(first)
+        assert [(await login())[0], (await login())[0]] == [200, 403]
 
     simulate(scenario)

@@ -8,6 +8,7 @@ from hashlib import sha256
 from pyconsul_agent.acl.access import ANYONE, needs
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
@@ -67,11 +68,16 @@ class EnrolledUI(ServerHandlers):
 
     async def login(self, request: Request) -> Response:
         """On an enrolled agent: exchange the code in the body for a management token that lasts 8 hours."""
-        ends, maker = self._codes.pop(sha256(request.body).digest(), (None, ""))
+        digest = sha256(request.body).digest()
+        ends, maker = self._codes.pop(digest, (None, ""))
         if ends is None or ends <= self._monotonic():
             raise HTTPError(403, "This login address is used up or has expired: `pyconsul ui` prints a new one.")
         asked = ACLTokenSetRequest(
             datacenter=self._defaults.datacenter, acl_token=LOGIN_TOKEN, create=True, token=maker
         )
-        made = await self._caller.call(TOKEN_SET, asked)
+        try:
+            made = await self._caller.call(TOKEN_SET, asked)
+        except NoLeader:  # no token was made
+            self._codes.put(digest, (ends, maker))
+            raise
         return self._json(made, request)
