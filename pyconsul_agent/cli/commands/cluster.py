@@ -194,9 +194,8 @@ def _follow_stage(context: Context, progress: Any) -> Any:
             shown.add(name)
             context.say(f"    {name}")
         polls += 1
-        if polls == QUIET_POLLS and (
-            late := [each["Name"] for each in agents if each["Alive"] and not each["Current"]]
-        ):
+        late = [each["Name"] for each in agents if each["Alive"] and not each["Current"]]
+        if late and polls == QUIET_POLLS:
             context.say(f"    (waiting for {', '.join(late)})")
         progress = _next_progress(context, generation)
     return progress
