@@ -173,3 +173,22 @@ def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try(
         assert json.loads(site.read(node, "enrollment.json"))["RestoredFrom"] == "/archive"
 
     simulate(scenario)
+
+
+def test_the_removal_of_lost_servers_reaches_a_client_although_the_new_server_never_met_them():
+    async def scenario(site):
+        *lost, client = await site.whole(backup=OFTEN)
+        copies = await saved(site, lost[0])
+        for server in lost:
+            server.kill()
+        await asyncio.sleep(30)
+        new = restorer(site, copies)
+        new.start()
+        await site.serving(new, client)
+        for server in lost:
+            await site.ok(f"DELETE {ROUTES}machines", {"Subject": server.name})
+            await site.settled()
+        assert (await site.ok("GET /v1/status/diagnosis", at=client))["Findings"] == []
+        await site.join(await site.token("server"), name="n2", retry_join=[new.ip])
+
+    simulate(scenario)

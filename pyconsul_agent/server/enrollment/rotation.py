@@ -129,8 +129,7 @@ class Rotation(Family):
         self._log.info("rotation", stage=following.stage or "done")
 
     async def _forget(self, name: str) -> None:
-        if self._lan.member(name) is None:
-            return
+        """Also one that gossip does not know here: after a restore, only the surviving machines do."""
         try:
             await self._lan.force_leave(name, prune=True)
         except NetTimeout as error:  # the others find it failed by themselves
