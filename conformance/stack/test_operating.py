@@ -109,3 +109,24 @@ def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
         enrolled.join(server, enrolled.join_token("server"))
     enrolled.until_well()
     assert client.call("PUT /v1/kv/web/color", b"green", token=token).status == 200
+
+
+def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_returns(enrolled):
+    lost, client, token = enrolled.servers, enrolled.client, enrolled.application_token()
+    assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
+    saves = lost[0].log().count("backup saved")
+    lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
+    wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
+    with whole("backup") as page:
+        page.run("cp /var/lib/pyconsul/backup.key", lost[0])
+        for server in lost:
+            server.power_off()
+        new = enrolled.lan.add("s4", "10.0.0.4")
+        assert "KVS" in page.run("snapshot inspect", new)
+        page.run("-init -restore", new)
+        wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client returns")
+        page.run("cluster remove", new)
+    enrolled.servers = [new]
+    enrolled.until_well()
+    assert members(enrolled) == {"s4", "c1"}
+    assert client.call("PUT /v1/kv/web/color", b"green", token=token).status == 200
