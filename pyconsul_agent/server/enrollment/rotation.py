@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.record import replace
@@ -34,9 +36,9 @@ FORGOTTEN_LOOK_S = 0.2
 
 
 class Rotation(Family):
-    """Everything here is the leader's."""
+    """Everything here is the leader's. `is_ready`: whether it has applied all that was committed before."""
 
-    def __init__(self, core: Core, rows: Rows, roll: Roll, holdings: Holdings) -> None:
+    def __init__(self, core: Core, rows: Rows, roll: Roll, holdings: Holdings, is_ready: Callable[[], bool]) -> None:
         self._raft = core.raft
         self._lan = core.lan
         self._store = core.store
@@ -46,12 +48,15 @@ class Rotation(Family):
         self._rows = rows
         self._roll = roll
         self._holdings = holdings
+        self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
         """Term and generation, since when they last, and when the CA is to be replaced."""
 
     @serves(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
         """The stage, and how far each machine is."""
+        if not self._is_ready():
+            raise NoLeader
         return self._progress()
 
     @serves(enrollment.ROTATE)
@@ -72,6 +77,7 @@ class Rotation(Family):
     async def remove(self, request: OperatorRequest) -> Progress:
         """Begin the removal of a machine, unless that is under way."""
         async with self._roll.changing() as trust:
+            good = [each.id for each in self._rows.join_tokens() if each.ends > self._holdings.now]
             if (machine := self._rows.machine(request.subject)) is not None:
                 shut = stages.with_removed(trust, machine)
                 if machine.role == SERVER:
@@ -81,7 +87,8 @@ class Rotation(Family):
             elif request.subject.lower() not in map(str.lower, trust.leaving):
                 raise RPCError("no machine of that name is enrolled")
         is_thorough = self._rows.trust().removal == SERVER
-        return replace(self._progress(with_tokens=is_thorough), replaces_backup_key=is_thorough)
+        revoked = tuple(each for each in good if self._rows.join_token(each) is None)
+        return replace(self._progress(with_tokens=is_thorough), replaces_backup_key=is_thorough, revoked_tokens=revoked)
 
     async def advance(self) -> None:
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""
@@ -122,8 +129,7 @@ class Rotation(Family):
         self._log.info("rotation", stage=following.stage or "done")
 
     async def _forget(self, name: str) -> None:
-        if self._lan.member(name) is None:
-            return
+        """Also one that gossip does not know here: after a restore, only the surviving machines do."""
         try:
             await self._lan.force_leave(name, prune=True)
         except NetTimeout as error:  # the others find it failed by themselves

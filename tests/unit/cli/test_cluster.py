@@ -25,7 +25,7 @@ def run(tmp_path, monkeypatch):
         def request(self, method, path, query=None, body=None):
             asked.append((self.connection.token, method, json.loads(body or "null")))
             answer = left.pop(0)
-            if isinstance(answer, APIError):
+            if isinstance(answer, BaseException):
                 raise answer
             return answer if isinstance(answer, Response) else Response(200, json.dumps(answer).encode())
 
@@ -125,6 +125,7 @@ def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_r
     for flags, cause in (([], "is not empty"), ([f"-renew={first}"], "is not empty"), (["-renew=/none"], "no such")):
         code, _, err, asked = run("credentials", ["x", f"-out={first}", *flags])
         assert (code, asked, contents(first)) == (1, [], written) and cause in err
+    (first / "key.pem").write_text(key, "utf-16", newline="\r\n")
     assert run("credentials", ["x", f"-out={second}", f"-renew={first}"], ISSUED)[0] == 0
     assert written["key.pem"] == contents(second)["key.pem"] == key
 
@@ -139,3 +140,46 @@ def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
         "Rotated the gossip key",
     ]
     assert "real  consul  its files have ended" in run("credentials", ["-list"], done)[1]
+
+
+def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
+    code, out, _, asked = run("remove", ["c"], progress(5, "shut", ""), progress(4, "", ""), progress(9, "", ""))
+    assert (code, len(asked)) == (0, 3) and "Removed c" in out
+
+
+def test_a_removal_says_that_a_join_token_is_revoked(run):
+    out = run("remove", ["c"], progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, progress(6, "", ""))[1]
+    assert out.startswith("Join tokens that it knew are revoked: abc. ")
+
+
+def test_without_a_leader_a_removal_ends_at_once_and_names_the_cure(run):
+    code, _, err, asked = run("remove", ["c"], Response(500, b"No cluster leader"))
+    assert (code, len(asked)) == (1, 1) and err.startswith("Error: No cluster leader; `troubleshoot` says why")
+
+
+def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
+    slow, leaderless = [progress(2, "spread", "")] * 2 * cluster.QUIET_POLLS, [Response(500, b"No cluster leader")] * 2
+    out = run("rotate ca", [], *slow, *leaderless, progress(5, "", ""))[1]
+    assert out.splitlines()[1:4] == ["    (waiting for a)", "    (waiting for a leader)", "a: up"]
+
+
+def test_an_interrupted_rotation_says_that_it_goes_on(run):
+    code, _, err, _ = run("rotate ca", [], progress(2, "spread", ""), KeyboardInterrupt())
+    assert (code, err) == (130, "Interrupted. The servers go on by themselves.\n")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        ["agent", "-retry-join", "-join-token", TOKEN.text()],
+        ["cluster", "token", f"-ttl={TOKEN.text()}"],
+        ["cluster", TOKEN.text()],
+        ["members", f"-token-file={TOKEN.text()}"],
+        ["members", "-token-file=5535b392-eac6-40e6-a8fd-67d2e58394d0"],
+    ],
+    ids=["after an empty variable", "as a value", "as a command", "as a file", "an ACL token as a file"],
+)
+def test_a_token_in_the_wrong_place_is_not_repeated(line):
+    out = io.StringIO()
+    assert main(line, out=out, err=out, environ={}) != 0
+    assert out.getvalue() and line[-1][-12:] not in out.getvalue()

@@ -1,0 +1,117 @@
+"""What an enrolled cluster tells its operators while leaders change and machines come and go."""
+
+import asyncio
+import json
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
+
+
+def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
+    async def scenario(site):
+        *servers, client = await site.whole()
+        admin, told = site.admin, set()
+        client.kill()
+        begun = await remove(site, client.name)
+        for server in servers:
+            server.kill()
+        for server in servers:
+            server.start()
+
+        async def ask(server):
+            await site.cluster.until("it runs", lambda: server.running, 30)
+            for _ in range(20):
+                status, text = await site.said(f"GET {ROUTES}machines", at=server, token=admin)
+                if status == 200:
+                    told.add(json.loads(text)["Generation"])
+
+        await asyncio.gather(*map(ask, servers))
+        assert min(told) >= begun["Generation"]
+
+    simulate(scenario)
+
+
+def test_a_transfer_of_the_lead_fails_no_write_and_makes_none_twice():
+    async def scenario(site):
+        nodes = await site.whole()
+        admin, answers = site.admin, Counter()
+
+        async def write(node, line):
+            while not transfers.done():
+                answers[line, (await site.said(line, "{}", at=node, token=admin))[0]] += 1
+
+        async def transfer():
+            for _ in range(3):
+                await asyncio.sleep(0.05)
+                await site.said("POST /v1/operator/raft/transfer-leader", at=nodes[3], token=admin)
+
+        transfers, lines = asyncio.create_task(transfer()), ("PUT /v1/kv/a", "PUT /v1/session/create")
+        await asyncio.gather(*(write(node, line) for node in nodes for line in lines))
+        assert sum("leadership acquired" in line for line in site.log) == 4
+        assert set(answers) == {(line, 200) for line in lines}
+        assert len(await site.ok("GET /v1/session/list")) == answers[lines[1], 200]
+
+    simulate(scenario)
+
+
+async def found_at(site, node):
+    """The actions by kind."""
+    return {each["Kind"]: each["Action"] for each in (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"]}
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["missed a rotation", "removed"])
+def test_a_machine_that_comes_once_with_an_old_gossip_key_is_no_finding(is_removed):
+    async def scenario(site):
+        server = await site.found()
+        client = await site.join(await site.token())
+        client.kill()
+        await (remove(site, client.name) if is_removed else rotate(site, "gossip"))
+        await site.settled()
+        client.start()
+        await asyncio.sleep(10)
+        assert any("No installed keys" in line for line in site.log)
+        assert await found_at(site, server) == {}
+
+    simulate(scenario)
+
+
+def test_an_agent_that_keeps_a_wrong_gossip_key_is_named_with_a_cure_that_enrollment_allows():
+    async def scenario(site):
+        server = await site.found()
+        site.cluster.add("stranger", "10.0.0.9", server=False, retry_join=["10.0.0.1"]).start()
+        await asyncio.sleep(45)
+        action = (await found_at(site, server))["gossip-key-wrong"]
+        assert "enroll" in action and "`encrypt`" not in action
+
+    simulate(scenario)
+
+
+def test_a_removal_names_the_join_tokens_that_it_revokes():
+    async def scenario(site):
+        await site.found()
+        shared, _ = await site.token(), await site.token()
+        first, second = await site.join(shared), await site.join(shared)
+        (used,) = [each["ID"] for each in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"] if each["Uses"]]
+        assert (await remove(site, first.name))["RevokedTokens"] == [used]
+        assert not (await remove(site, second.name))["RevokedTokens"]
+
+    simulate(scenario)
+
+
+def test_a_login_address_outlasts_a_try_without_a_leader():
+    async def scenario(site):
+        first, *others, _ = await site.whole()
+        code = (await site.ok("POST /v1/internal/ui/login-code", at=first))["Code"].encode()
+        for server in others:
+            server.kill()
+        await asyncio.sleep(5)
+        login = partial(site.said, "POST /v1/internal/ui/login", code, at=first, token="")
+        assert await login() == (500, "No cluster leader")
+        others[0].start()
+        await site.serving(first)
+        assert [(await login())[0], (await login())[0]] == [200, 403]
+
+    simulate(scenario)
