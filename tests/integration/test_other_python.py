@@ -72,4 +72,4 @@ def test_a_seed_gives_one_digest_on_all_interpreters():
 def test_what_stands_on_asyncio_works_on_all_interpreters():
     files = sorted(str(path) for part in ("env", "runtime") for path in (ROOT / "tests/unit" / part).glob("test_*.py"))
     for python in interpreters():
-        output_of(python, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "-m", "not slow", *files)
+        output_of(python, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *files)
