@@ -98,7 +98,7 @@ class Enrollment:
             tasks.start(renewal.follow(), "enrollment")
         else:
             tasks.start(self._service.follow(), "enrollment")
-            tasks.start(self._service.catch_up(renewal.ask), "enrollment without a leader")
+            tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
             tasks.start(give_way(holdings, exchange, seeds, fatal), "search for an earlier cluster")
             tasks.start(reunion.call(), "call after a restore")
         if self._backups is not None:

@@ -141,7 +141,13 @@ class Renewal:
             return await self._ask_each(wait_s, partial(self._sparing.say, self._log.error))
         return reply
 
-    async def _ask_each(self, wait_s: float, wrong_clock: Callable[[str], object]) -> GrantReply | None:
+    async def ask_all(self) -> None:
+        """Ask until a server has a later generation. The first to answer may be as far behind, or removed meanwhile."""
+        await self._ask_each(0.0, partial(self._sparing.say, self._log.error), only_later=True)
+
+    async def _ask_each(
+        self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
+    ) -> GrantReply | None:
         holdings = self._holdings
         async with aclosing(self._addresses()) as addresses:
             async for host, port in addresses:
@@ -168,6 +174,8 @@ class Renewal:
                     failed(ConsulError(reply.refusal))
                     continue
                 if reply.grant is not None:
+                    if only_later and reply.grant.trust.generation <= trust.generation:
+                        continue
                     self._take(reply.grant)
                 return reply
         return None
