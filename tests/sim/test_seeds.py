@@ -26,7 +26,7 @@ def test_so_it_does_over_tls(seed):
     assert simulate.main(["--quiet", "--tls", f"--seed={seed}"]) == 0
 
 
-@pytest.mark.parametrize("seed", seeds([], long=300))
+@pytest.mark.parametrize("seed", seeds([634631994, 634632013], pytest.mark.long, long=300))
 def test_readers_of_the_journal_get_every_change_once(seed):
     assert journal_run.run_seed(seed).total()
 

@@ -64,12 +64,18 @@ class JournalRun:
         self._states = States()
         # The clocks of the fault "wall" make changes look older than all but the longest age.
         self._keeps_all = max_bytes > 65536 and self._max_age_s > 3600
-        self._states.may_lack_values = lambda row: not self._keeps_all or row["Key"] == SECRET
+        self._states.may_lack_values = self._may_lack_values
+        self._failing: list[tuple[Node, object]] = []
         self._cluster.probes.applied.append(
             lambda node, entry, _: self._states.applied(entry.index, node.server.machine.store)
         )
         self._replicas: dict[int, Replica] = {}
         self._writes = True
+
+    def _may_lack_values(self, row: Row) -> bool:
+        """A server that is killed while its journal cannot be written begins a new one, without values from the log."""
+        was_killed = any(node.agent is not agent for node, agent in self._failing)
+        return not self._keeps_all or was_killed or row["Key"] == SECRET
 
     async def scenario(self) -> None:
         """Raises Violation, Unmet or SimError."""
@@ -129,8 +135,9 @@ class JournalRun:
         for _ in range(self._rng.randrange(4)):
             await asyncio.sleep(self._rng.uniform(0, SPAN_S / 3))
             operation = self._rng.choice(("write", "fsync", "remove"))
-            disk = self._rng.choice(self._cluster.servers).host.disk
-            disk.fail(operation, errno.EIO, prefix=JOURNAL, count=self._rng.randint(1, 3))
+            node = self._rng.choice(self._cluster.servers)
+            self._failing.append((node, node.agent))
+            node.host.disk.fail(operation, errno.EIO, prefix=JOURNAL, count=self._rng.randint(1, 3))
 
     async def _remove_files(self) -> None:
         """One file of a journal or all, whether its server runs or not."""
