@@ -109,6 +109,8 @@ class JournalRun:
         driver = FaultDriver(cluster, schedule(options, cluster, self._rng))
         await asyncio.gather(driver.run(), self._restore(), self._fail_disks(), self._remove_files(), self._forget())
         cluster.heal()
+        for node in cluster.servers:
+            node.host.disk.clear_faults()  # a failure of a rare operation may still be waiting for it
         await cluster.ready(CATCH_UP_S)
         await asyncio.sleep(2.0)
         self._writes = False
