@@ -82,7 +82,7 @@ def test_a_cluster_is_set_up_and_gets_new_certificates_a_new_ca_and_a_new_gossip
         restart.run("systemctl restart", first)
 
         old = desk.path("tls/ca/ca.pem").read_text()
-        with whole("../tls") as tls:
+        with whole("tls") as tls:
             for words in ("-renew", "-out tls-new", "tls-new/$kind/cert.pem", "rm -r tls-new"):
                 tls.run(words, desk)
                 hand_out(tls, machines)

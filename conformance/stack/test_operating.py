@@ -114,7 +114,9 @@ def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
 def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_returns(enrolled):
     lost, client, token = enrolled.servers, enrolled.client, enrolled.application_token()
     assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
-    saves = lost[0].log().count("backup saved")
+    saves = wait_for(
+        lambda: lost[0].log().count("backup saved"), "the first backup"
+    )  # or it may come amid the rotation
     lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
     wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
     with whole("backup") as page:
