@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from pyconsul_agent.env import issuing
@@ -64,13 +65,7 @@ class Exchange:
 
         `wrong_clock` hears of one before the request is sent, and may raise. `accepts` judges the server's fingerprint.
         """
-        reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
-        try:
-            async with timeout(GREETING_TIMEOUT_S):
-                writer.write(bytes([FirstByte.TLS_INSECURE]))
-                reader, writer = await secure((reader, writer), self._context, server_name=self._server_name)
-                greeting = await _call(reader, writer, GREET, Empty())
-            server = self._proven(writer, greeting.succession, authorities)
+        async with self._greeted(host, port, authorities) as (streams, greeting, server):
             if not accepts(server):
                 raise Unfit("it has been removed from the cluster")
             if abs(ahead_s := self._clock.wall_ns() // 10**9 - greeting.now) > CLOCKS_APART_S_MAX:
@@ -78,28 +73,31 @@ class Exchange:
                 wrong_clock(f"the clock of this machine is {abs(ahead_s)} s {side} the server's: set the wrong one")
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 signed = replace(request, csr=certificates.request_for(self._key, server))
-                return await _call(reader, writer, GRANT, signed)
-        except TimeoutError:
-            raise NetError("i/o timeout") from None
-        except OSError as error:
-            raise NetError(tls_reason(error)) from None
-        finally:
-            writer.transport.abort()
+                return await _call(*streams, GRANT, signed)
 
     async def greet(self, host: str, port: int, authorities: Collection[str]) -> Greeting:
         """The greeting alone, of a server that one of these `authorities` vouches for. Raises as `ask`."""
+        async with self._greeted(host, port, authorities) as (_, greeting, _):
+            return greeting
+
+    @asynccontextmanager
+    async def _greeted(
+        self, host: str, port: int, authorities: Collection[str]
+    ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], Greeting, str]]:
+        """A connection to a proven server, with its greeting and its fingerprint. I/O errors become NetError."""
         reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
         try:
             async with timeout(GREETING_TIMEOUT_S):
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
                 reader, writer = await secure((reader, writer), self._context, server_name=self._server_name)
                 greeting = await _call(reader, writer, GREET, Empty())
-            self._proven(writer, greeting.succession, authorities)
+            yield (reader, writer), greeting, self._proven(writer, greeting.succession, authorities)
+        except TimeoutError:
+            raise NetError("i/o timeout") from None
         except OSError as error:
             raise NetError(tls_reason(error)) from None
         finally:
             writer.transport.abort()
-        return greeting
 
     def _proven(self, writer: asyncio.StreamWriter, succession: tuple[str, ...], known: Collection[str]) -> str:
         """The fingerprint of the server's key. Raises Unfit."""
