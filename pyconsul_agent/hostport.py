@@ -15,3 +15,8 @@ def split(text: str, default_port: int) -> tuple[str, str]:
         return host, rest.removeprefix(":") or str(default_port)
     host, _, port = text.partition(":")
     return (host, port) if text.count(":") == 1 else (text, str(default_port))
+
+
+def reachable(host: str) -> str:
+    """The address at which this machine reaches a listener on `host`: loopback for one that listens everywhere."""
+    return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104 - compared, not bound

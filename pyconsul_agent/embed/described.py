@@ -8,7 +8,7 @@ from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.embed.member import Member
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.hostport import endpoint, reachable
 
 UNIX = "unix://"
 
@@ -40,10 +40,10 @@ class Described:
         """Where its HTTP API listens."""
         options = self._member.options
         if self._is_https:
-            return Address(_reachable(options.resolved.https[0]), options.ports.https)
+            return Address(reachable(options.resolved.https[0]), options.ports.https)
         if options.ports.http <= 0:
             raise ConsulError(f"{self.name} has no HTTP API: ports.http is {options.ports.http}")
-        return Address(_reachable(options.resolved.http[0]), options.ports.http)
+        return Address(reachable(options.resolved.http[0]), options.ports.http)
 
     @property
     def url(self) -> str:
@@ -63,7 +63,7 @@ class Described:
         options = self._member.options
         if options.ports.dns <= 0:
             raise ConsulError(f"{self.name} has no DNS: ports.dns is {options.ports.dns}")
-        return Address(_reachable(options.resolved.dns[0]), options.ports.dns)
+        return Address(reachable(options.resolved.dns[0]), options.ports.dns)
 
     @property
     def token(self) -> str:
@@ -109,8 +109,3 @@ class Described:
     def faults(self) -> list[str]:
         """What has been done to it or to its cluster, in order."""
         return list(self._member.faults.history)
-
-
-def _reachable(host: str) -> str:
-    """An address that one can connect to, for one to listen at."""
-    return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104

@@ -15,14 +15,13 @@ from pyconsul_agent.cli.flags import Value
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import NAME, clients
 from pyconsul_agent.config.options import Options, Ports
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.hostport import endpoint, reachable
 from pyconsul_agent.record import replace
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24
 TOKEN_ATTEMPTS_MAX = 40
 """admin.token is written a moment after the first election."""
-LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - for an agent that listens everywhere
 
 
 def _clients(context: Context, options: Options, token_file: str) -> Iterator[API]:
@@ -30,7 +29,7 @@ def _clients(context: Context, options: Options, token_file: str) -> Iterator[AP
     environ = context.environ
     if options.ports.http > 0 and options.resolved.http:
         host = options.resolved.http[0]
-        address = host if host.startswith("unix:") else endpoint(LOOPBACK.get(host, host), options.ports.http)
+        address = host if host.startswith("unix:") else endpoint(reachable(host), options.ports.http)
         environ = {"CONSUL_HTTP_ADDR": address}
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
     own = dataclasses.replace(context, environ=environ, values=values)
