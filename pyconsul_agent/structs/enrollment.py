@@ -24,6 +24,7 @@ SHUT, SPREAD, SWITCH, DROP = "shut", "spread", "switch", "drop"
 """The stages of a rotation, in their order."""
 NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 """What an enrolled node may be called: the name becomes part of its token's rules."""
+JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
 """The gossip tag with the generation of the trust that a machine has stored."""
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pyconsul_agent import patterns
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.cluster import utc
 from pyconsul_agent.cli.failures import Failure, at_most, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
@@ -18,11 +19,11 @@ from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import DecodeError, naming
 from pyconsul_agent.runtime.enrollment.prepared import Prepared, prepare, read_prepared
 from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SECRET_FILE, TOKEN_FILES = "init.secret", ("server.token", "client.token")
-TTL_S_MAX = 10 * 365 * 86400
 DATACENTER, DOMAIN = patterns.pattern(r"[a-z0-9_-]+"), patterns.pattern(r"[A-Za-z0-9_.-]+")
 
 
@@ -33,7 +34,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     ttl_s, now = int(seconds(parse_duration(context.text("ttl")))), int(time.time())
     if not context.text("out"):
         raise Failure("-out is missing: name the folder for the files")
-    if not 0 < ttl_s <= TTL_S_MAX:
+    if not 0 < ttl_s <= JOIN_TOKEN_TTL_S_MAX:
         raise Failure("-ttl must be between 1s and 87600h")
     if not (DATACENTER.fullmatch(datacenter) and DOMAIN.fullmatch(domain)):
         raise Failure("-datacenter takes letters, digits, - and _, and -domain also dots")
@@ -44,7 +45,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             made = prepare(datacenter, domain, now, ttl_s, secrets.token_bytes)
             _create(folder / SECRET_FILE, gojson.encode(made, pretty=True))
         prepared = _completed(folder, datacenter, domain)
-    ends = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(prepared.ends))
+    ends = utc(prepared.ends)
     if not is_new:
         context.say(f"{folder} is prepared already. Its files {'expire' if now < prepared.ends else 'expired'} {ends}")
         return 0

@@ -19,6 +19,7 @@ from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
     CLIENT,
+    JOIN_TOKEN_TTL_S_MAX,
     NODE_NAME,
     SERVER,
     SWITCH,
@@ -34,7 +35,6 @@ from pyconsul_agent.structs.enrollment import (
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of
 
 JOIN_TOKENS_MAX = 1024
-TTL_S_MAX = 10 * 365 * 86400
 ENDED_KEPT_S = 7 * 86400
 """So long a token that has ended is still refused as such."""
 FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
@@ -134,7 +134,7 @@ class Admission(Family):
     @serves(enrollment.TOKEN_CREATE)
     async def create(self, request: OperatorRequest) -> JoinTokenInfo:
         """A new join token, which is shown this once."""
-        if request.subject not in (SERVER, CLIENT) or not 0 < request.ttl_s <= TTL_S_MAX or request.uses < 0:
+        if request.subject not in (SERVER, CLIENT) or not 0 < request.ttl_s <= JOIN_TOKEN_TTL_S_MAX or request.uses < 0:
             raise RPCError("a join token needs the role server or client, a TTL of 1s to 87600h, and no negative uses")
         secret, now = self._token_bytes(SECRET_BYTES), self._now()
         digest = digest_of(secret)
