@@ -39,6 +39,20 @@ def test_the_first_backup_comes_soon_shows_no_secret_and_restarts_add_none():
     simulate(scenario)
 
 
+def test_a_damaged_key_file_is_kept_beside_the_new_one():
+    async def scenario(site):
+        node = await site.found()
+        await asyncio.sleep(6)
+        whole = site.read(node, "backup.key")
+        node.kill()
+        site.files(node).write_atomic(f"{DATA_DIR}/backup.key", f"{whole}cut".encode())
+        node.start()
+        await asyncio.sleep(10)
+        assert (site.read(node, "backup.key"), site.read(node, "backup.key.damaged")) == (whole, f"{whole}cut")
+
+    simulate(scenario)
+
+
 def test_a_failing_disk_is_named_and_costs_no_backup_and_no_room_of_raft():
     async def scenario(site):
         node = await site.found(backup=OFTEN)

@@ -116,8 +116,10 @@ class Backups:
         """Put it first in the key file, before those of earlier backups."""
         files, path = self._core.env.files, f"{self._core.config.data_dir}/{KEY_FILE}"
         stored: list[bytes] = []
-        with suppress(FileNotFoundError, DecodeError):
-            stored = decode_keys(files.read(path, bytes_max=KEY_FILE_BYTES_MAX))
+        try:
+            stored = decode_keys(files.read(path, bytes_max=KEY_FILE_BYTES_MAX)) if files.exists(path) else []
+        except DecodeError:  # its other lines may be the only keys of earlier backups
+            files.rename(path, f"{path}.damaged")
         keys = list(dict.fromkeys([key, *stored]))[:KEYS_MAX]
         if keys != stored:
             files.write_atomic(path, encode_keys(keys))
