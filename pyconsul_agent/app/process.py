@@ -101,8 +101,10 @@ def storage(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], Raft
 async def _main(options: Options, env: Env, reread: Reread | None) -> int:
     if options.data_dir:
         while (code := await _run(options, env, "", reread)) == START_AGAIN:
-            with contextlib.suppress(ConfigError):  # as at a reload, the options stay if the new ones are wrong
+            try:
                 options = reread() if reread else options
+            except ConfigError as error:
+                _warn(f"Starting again with the earlier configuration, since the present one is wrong: {error}\n")
         return code
     with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch:
         return await _run(options, env, scratch, reread)

@@ -83,7 +83,10 @@ class Reunion:
         env, path = self._env, f"{self._data_dir}/{RESTORE_FILE}"
         try:
             awaited = stored = decode(Awaited, parse(await env.blocking(lambda: env.files.read(path))))
-        except (OSError, ValueError, DecodeError):  # it only helps to find others
+        except FileNotFoundError:  # nobody is awaited any more
+            return
+        except (OSError, ValueError, DecodeError) as error:
+            self._log.warn("cannot read which machines to call: give them -retry-join", file=path, error=str(error))
             return
         named_at, rounds = env.clock.monotonic() + NAMED_AFTER_S, 0
         while awaited.names and self._holdings.now < awaited.until:
