@@ -204,6 +204,8 @@ def _nodes(api: API) -> tuple[Any, APIError | None]:
 
 def _release(tags: Mapping[str, str]) -> str:
     build = tags.get("build", "")
+    if tags.get(OURS) == "1":  # a server of 0.2.0 that presents a later Consul
+        return "an earlier pyconsul"
     if OURS in tags:
         return f"pyconsul {tags[OURS]}"
     return "an earlier pyconsul" if build == f"{CONSUL_VERSION}:" else f"Consul {build.partition(':')[0]}"

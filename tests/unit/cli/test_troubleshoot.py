@@ -112,6 +112,11 @@ def with_finding(severity):
     return finding, agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Release": "0.2.0", "Findings": [finding]}})
 
 
+def test_a_server_whose_tag_names_no_release_is_an_earlier_one():
+    members = [{"Name": "a", "Status": 1, "Tags": {"build": "1.16.4:", "pyconsul": "1"}}]
+    assert "an earlier pyconsul: a\n" in ask(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))[1]
+
+
 def test_an_agent_in_its_cluster():
     code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER))
     assert (code, err) == (0, "")
