@@ -90,6 +90,11 @@ class Machine:
         self.path(name).parent.mkdir(parents=True, exist_ok=True)
         self.path(name).write_text(text)
 
+    def install(self, folder: Path) -> None:
+        """Make `pyconsul` the package in this folder. An agent that runs keeps its old one."""
+        # Nomad runs it with none of our variables.
+        self.write("/run/pyconsul", f'PYTHONPATH={shlex.quote(str(folder))} exec {shlex.join(OURS)} "$@"\n')
+
     def add_unit(self, unit: str, *words: str, token: str = "") -> None:
         """Let `systemctl` know a program. The secret in the file `token` is its CONSUL_HTTP_TOKEN."""
         variable = f'export CONSUL_HTTP_TOKEN="$(cat {token})"\n' if token else ""
@@ -143,8 +148,7 @@ class Lan:
         """A bare machine."""
         machine = Machine(name, address, self.folder, self._environ)
         self.machines.append(machine)
-        # Nomad runs it with none of our variables.
-        machine.write("/run/pyconsul", f'PYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join(OURS)} "$@"\n')
+        machine.install(ROOT)
         cable = f"ip link add name port{len(self.machines)} up master lan type veth peer name eth0 netns {machine.pid}"
         with self._switch.inside():
             subprocess.run(cable.split(), check=True)

@@ -5,6 +5,7 @@ import ssl
 
 import pytest
 
+from conformance.stack.by_hand import role_of, set_up
 from conformance.stack.recipes import Recipe, whole
 from tests.support.waiting import wait_for
 
@@ -12,21 +13,6 @@ pytestmark = pytest.mark.long
 
 HTTP2_OPENING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 SETTINGS_FRAME = 4
-
-
-def role_of(machine):
-    return "server" if machine.name.startswith("s") else "client"
-
-
-def set_up(page, lan, name, address):
-    machine = lan.add(name, address)
-    machine.add_unit("pyconsul", "pyconsul", "agent", "-config-dir=/etc/pyconsul.d", "-data-dir=/var/lib/pyconsul")
-    page.run("useradd", machine, {"$ROLE": role_of(machine)})
-    page.write("/etc/pyconsul.d/agent.hcl", machine)
-    if role_of(machine) == "server":
-        page.write("/etc/pyconsul.d/server.hcl", machine)
-    page.run("enable --now", machine)
-    return machine
 
 
 def give_tokens(page, operator, machine):
@@ -65,8 +51,8 @@ def test_a_cluster_is_set_up_and_gets_new_certificates_a_new_ca_and_a_new_gossip
     desk = lan.add("desk", "10.0.0.100")
     with whole("by-hand") as page:
         page.run("quickstart", desk)
-        machines = [set_up(page, lan, f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
-        machines.append(set_up(page, lan, "c1", "10.0.0.11"))
+        machines = [set_up(page, lan.add(f"s{number}", f"10.0.0.{number}")) for number in (1, 2, 3)]
+        machines.append(set_up(page, lan.add("c1", "10.0.0.11")))
         first, client = machines[0], machines[-1]
         wait_for(lambda: first.call("GET /v1/status/leader").json(), "a leader")
         page.run("acl bootstrap", first)
@@ -92,5 +78,5 @@ def test_a_cluster_is_set_up_and_gets_new_certificates_a_new_ca_and_a_new_gossip
         page.run("keyring", first)
         for machine in machines:
             page.run("$ROLE/gossip.hcl", machine, {"$ROLE": role_of(machine)})
-        late = set_up(page, lan, "c2", "10.0.0.12")
+        late = set_up(page, lan.add("c2", "10.0.0.12"))
         wait_for(lambda: is_written_through(late), "a new machine joins with the folder's key and certificate")

@@ -58,7 +58,7 @@ def test_writes_go_on_through_a_rolling_restart(enrolled):
 
 
 def test_an_upgrade_judges_the_configuration_as_that_of_an_enrolled_agent(enrolled):
-    """The new program is the old one. conformance/released has the data directories of earlier releases."""
+    """The new program is the old one. test_upgrade.py begins with the last release."""
     first, client = enrolled.servers[0], enrolled.client
     with whole("upgrade") as page:
         page.run("snapshot save", first)

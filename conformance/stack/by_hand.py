@@ -1,0 +1,20 @@
+"""The machines that docs/guides/by-hand.md sets up."""
+
+from conformance.stack.machines import Machine
+from conformance.stack.recipes import Recipe
+
+
+def role_of(machine: Machine) -> str:
+    """`server` or `client`, by its name."""
+    return "server" if machine.name.startswith("s") else "client"
+
+
+def set_up(page: Recipe, machine: Machine) -> Machine:
+    """Configure and start its agent, with the secrets that the page's first step has made."""
+    machine.add_unit("pyconsul", "pyconsul", "agent", "-config-dir=/etc/pyconsul.d", "-data-dir=/var/lib/pyconsul")
+    page.run("useradd", machine, {"$ROLE": role_of(machine)})
+    page.write("/etc/pyconsul.d/agent.hcl", machine)
+    if role_of(machine) == "server":
+        page.write("/etc/pyconsul.d/server.hcl", machine)
+    page.run("enable --now", machine)
+    return machine

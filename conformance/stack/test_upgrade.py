@@ -1,0 +1,209 @@
+"""A secured cluster of the last release is upgraded as the manual says, while an application uses it."""
+
+import itertools
+import re
+import tarfile
+import threading
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from conformance.stack.by_hand import set_up
+from conformance.stack.recipes import Recipe, whole
+from pyconsul_agent import sync
+from pyconsul_agent.version import VERSION
+from tests.support import programs
+from tests.support.processes import ROOT
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+RELEASED = "ae7287f"
+"""0.2.0"""
+AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
+END = "the end"
+WRITE_EVERY_S = 0.2
+WAKE_S = 30
+"""Shorter than a blocking query of the client, so a watcher that sleeps through a change is noticed."""
+
+
+@pytest.fixture
+def released(tmp_path):
+    """The folder with the released package. Raises Missing in a clone without that commit."""
+    programs.call("git", "archive", "-o", tmp_path / "released.tar", RELEASED, "pyconsul_agent", cwd=ROOT)
+    with tarfile.open(tmp_path / "released.tar") as tar:
+        tar.extractall(tmp_path / "released", **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    return tmp_path / "released"
+
+
+def cluster_of(lan, package):
+    """Three servers and a client with ACLs, TLS and a gossip key. The client does not leave when it stops."""
+    page = Recipe("by-hand")
+    machines = [lan.add(name, f"10.0.0.{number}") for name, number in {"s1": 1, "s2": 2, "s3": 3, "c1": 11}.items()]
+    first = machines[0]
+    for machine in machines:
+        machine.install(package)
+    machines[-1].write("/etc/pyconsul.d/stay.hcl", "leave_on_terminate = false")
+    page.run("quickstart", first)
+    for machine in machines:
+        set_up(page, machine)
+    wait_for(lambda: first.call("GET /v1/status/leader").json(), "a leader")
+    page.run("acl bootstrap", first)
+    for machine in machines:
+        page.run("-node-identity", first, {"$NODE": machine.name})
+        for kind in ("agent", "dns"):
+            machine.run(f"pyconsul acl set-agent-token -token-file management.token {kind} - < {machine}-{kind}.token")
+    return machines
+
+
+class Application:
+    """A writer at each agent; a watcher and a reader of the journal at the client agent."""
+
+    def __init__(self, consul, token, machines):
+        self.consul, self.token, self.machines = consul, token, machines
+        self.written = {machine: [] for machine in machines}
+        self.watched, self.journal = [], []
+        self.ended = threading.Event()
+        self.start_index = consul.changes(prefix="app/").index
+
+    def start(self, work, *arguments):
+        """An error in the thread fails the test, as pytest's warning."""
+        thread = threading.Thread(target=work, args=arguments, daemon=True)
+        thread.start()
+        return thread
+
+    def write(self, machine):
+        for number in itertools.count():
+            if self.ended.wait(WRITE_EVERY_S):
+                return
+            key = f"app/{machine}/{number}"
+            with suppress(OSError):  # its agent restarts: the write is not acknowledged
+                if machine.call(f"PUT /v1/kv/{key}", b"1", token=self.token).status == 200:
+                    self.written[machine].append(key)
+
+    def watch(self):
+        for entry in self.consul.kv.watch("app/step"):
+            self.watched.append(entry and entry.text)
+            if self.watched[-1] == END:
+                return
+
+    def read_journal(self):
+        for change in self.consul.watch_changes(self.start_index, prefix="app/"):
+            self.journal.append(change)
+            if change.key == "app/end":
+                return
+
+    def goes_on(self, step):
+        """Writes through every agent succeed again, and the watcher wakes."""
+        before = {machine: len(keys) for machine, keys in self.written.items()}
+        wait_for(lambda: all(len(self.written[each]) > before[each] + 2 for each in before), f"writes after {step}")
+        assert self.machines[-1].call("PUT /v1/kv/app/step", step.encode(), token=self.token).status == 200
+        wait_for(lambda: self.watched[-1:] == [step], f"the watcher sees {step}", timeout_s=WAKE_S)
+
+
+def test_an_upgrade_from_the_last_release_loses_no_write_lock_or_change(lan, released):
+    *servers, client = machines = cluster_of(lan, released)
+    first, restart = servers[0], Recipe("rolling-restart")
+    admin = first.path("management.token").read_text().strip()
+    rules = 'key_prefix "app/" { policy = "write" } session "c1" { policy = "write" }'
+    token = first.run(
+        "export CONSUL_HTTP_TOKEN_FILE=management.token\n"
+        f"pyconsul acl policy create -name app -rules '{rules}' > /dev/null\n"
+        "pyconsul acl token create -policy-name app | awk '/^SecretID/ {print $2}'"
+    ).strip()
+
+    def peers():
+        listed = first.call("GET /v1/operator/raft/configuration", token=admin).json()["Servers"]
+        return {each["Node"]: each for each in listed}
+
+    def leader():
+        return wait_for(lambda: [each for each in servers if peers()[each.name]["Leader"]], "a leader")[0]
+
+    def hand_lead_to(server):
+        first.run(
+            f"pyconsul operator raft transfer-leader -token-file management.token -id {peers()[server.name]['ID']}"
+        )
+        wait_for(lambda: leader() is server, f"{server} leads")
+
+    def upgrade(machine):
+        machine.install(ROOT)
+        assert "Configuration is valid!" in page.run("validate", machine)
+        if machine is client:
+            client.run("systemctl restart pyconsul")
+        else:
+            restart.run("list-peers", machine, AS_OPERATOR)
+            if machine is leader():
+                restart.run("transfer-leader", machine)
+            restart.run("systemctl restart", machine)
+        application.goes_on(f"the upgrade of {machine}")
+
+    wait_for(lambda: client.call("GET /v1/catalog/node/c1", token=admin).json(), "the client is in the catalog")
+    with client.inside(), whole("upgrade") as page, ExitStack() as running:
+        consul = running.enter_context(sync.Consul("http://127.0.0.1:8500", token=token))
+        application = Application(consul, token, machines)
+        running.callback(application.ended.set)
+        lock = running.enter_context(consul.lock("app/lock", ttl="30s", interrupt=False))
+        writers = [application.start(application.write, machine) for machine in machines]
+        readers = [application.start(application.watch), application.start(application.read_journal)]
+        application.goes_on("the start")
+
+        page.run("snapshot save", first, AS_OPERATOR)
+        last = leader()
+        one, two = (each for each in servers if each is not last)
+        upgrade(one)
+        for server in (one, last):
+            hand_lead_to(server)
+            application.goes_on(f"the election of {server}")
+        for machine in (two, last, client):
+            upgrade(machine)
+
+        application.goes_on(END)
+        application.ended.set()
+        for writer in writers:
+            writer.join()
+        consul.kv.put("app/end", "")
+        wait_for(lambda: not any(reader.is_alive() for reader in readers), "both readers see the end")
+        written = {key for keys in application.written.values() for key in keys}
+        for server in servers:
+            wait_for(
+                lambda server=server: written <= set(server.call("GET /v1/kv/app/?keys&stale", token=token).json()),
+                f"{server} has every acknowledged write",
+            )
+        assert written - {each.key for each in application.journal} == set()
+        indexes = [each.index for each in application.journal]
+        assert indexes == sorted(set(indexes)), "each change once, in order"
+        assert lock.held
+        assert client.call("GET /v1/kv/app/lock", token=token).json()[0]["Session"] == lock.session
+        assert client.call("PUT /v1/kv/other", b"1", token=token).status == 403
+        assert client.call("PUT /v1/kv/app/anonymous", b"1").status == 403
+        for machine in machines:
+            wait_for(
+                lambda machine=machine: "all is well" in page.run("troubleshoot", machine), "no finding", every_s=1
+            )
+        assert re.search(rf"^pyconsul {VERSION}: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
+
+
+def test_the_last_release_goes_on_with_the_log_and_the_snapshots_of_this_one(lan, released):
+    *servers, client = cluster_of(lan, ROOT)
+    admin = client.path("management.token").read_text().strip()
+    assert client.call("PUT /v1/kv/in-snapshot", b"1", token=admin).status == 200
+    for server in servers:
+        wait_for(lambda server=server: server.call("GET /v1/kv/in-snapshot?stale", token=admin).status == 200)
+        assert server.call("GET /v1/snapshot?stale", token=admin).status == 200
+    assert client.call("PUT /v1/kv/in-log", b"1", token=admin).status == 200
+    for server in servers:
+        server.install(released)
+        server.run("systemctl stop pyconsul; rm -r /var/lib/pyconsul/raft/history")
+        server.run("systemctl start pyconsul")
+        wait_for(lambda server=server: server.call(f"PUT /v1/kv/{server}", b"1", token=admin).status == 200, "a write")
+    client.install(released)
+    client.run("systemctl restart pyconsul")
+    for machine in (*servers, client):
+        wait_for(
+            lambda machine=machine: (
+                machine.call("GET /v1/kv/?keys&stale", token=admin).json()
+                == ["in-log", "in-snapshot", "s1", "s2", "s3"]
+            ),
+            f"{machine} has every key",
+        )
+        assert "Release" not in machine.call("GET /v1/status/diagnosis", token=admin).json(), f"{machine} runs 0.2.0"
