@@ -119,6 +119,7 @@ MUTANTS = (
     Mutant("removal_that_waits_for_the_dead", "raft/membership.py", "not _can_decide(s, configuration, now)", "False"),
     Mutant("vote_of_another_server_counted", "runtime/raft/peers.py", "is_right = who == server.id if who else self._lives_at(server.id, host, port)", "is_right = True", "peers"),
     Mutant("dead_voter_outlasts_its_replacement", "server/leader/autopilot.py", "self._wake.set()  # beside", "pass  # beside", "moves"),
+    Mutant("dead_voter_removed_without_a_quorum", "server/leader/autopilot.py", "if not await self._quorum_answers():", "if False:", "server"),
     Mutant("silent_server_promoted", "server/leader/autopilot.py", "if server_id not in answered or await self._stats(answered[server_id]) is None:", "if False:", "server"),
     Mutant("one_join_is_enough", "runtime/gossip/search.py", "(found.is_stranded and self._pool.is_joined)", "False", "moves"),
     Mutant("who_left_is_forgotten", "serf/search.py", "if event.kind is MemberEventKind.REAP:", "if event.kind in (MemberEventKind.REAP, MemberEventKind.LEAVE):", "moves"),

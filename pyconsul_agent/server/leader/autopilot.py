@@ -23,6 +23,7 @@ from pyconsul_agent.server.leader.standing import (
     VOTER,
     LeaderPosition,
     Moment,
+    Removals,
     Standing,
     judge,
     promotable,
@@ -35,6 +36,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
+from pyconsul_agent.structs.raft import Suffrage
 from pyconsul_agent.wire.netrpc import without_wrapping
 
 STATE_INTERVAL_S = 2.0
@@ -170,9 +172,26 @@ class Autopilot:
             self._standings[server_id] = replace(server, role=VOTER)
             self._wake.set()  # beside a dead voter, the new one has only raised the quorum
 
+    async def _quorum_answers(self) -> bool:
+        """Whether a majority of the voters answers right now.
+
+        If not, a removal could not be committed. It would still count at once, and the removed server could then no
+        longer restore the quorum by returning.
+        """
+        configuration, _ = self._membership.configuration()
+        known = servers_by_id(self._members(), self._datacenter)
+        voters = [server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
+        answers = await asyncio.gather(*(self._stats(known[voter]) for voter in voters if voter in known))
+        return 2 * sum(answer is not None for answer in answers) > len(voters)
+
     async def _remove_dead(self) -> None:
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
+        if removable(configuration, known, self._config()) != Removals():
+            if not await self._quorum_answers():
+                return
+            configuration, _ = self._membership.configuration()
+            known = servers_by_id(self._members(), self._datacenter)
         dead = removable(configuration, known, self._config())
         peers = {server.id for server in configuration.servers or ()}
         ids = {info.name: server_id for server_id, info in known.items()}

@@ -335,6 +335,14 @@ def test_a_server_that_falls_silent_between_its_judgment_and_its_promotion_gets_
     assert membership.promoted == [("e", "e:8300")]
 
 
+def test_a_dead_voter_stays_while_the_others_are_no_quorum():
+    """It may return before the silent one does, and is then needed."""
+    membership = Membership(configuration(*"acs"))
+    members = [member("a"), member("c", FAILED), member("s")]
+    left, _, _ = driven(membership, members, 3 * autopilot.REMOVAL_INTERVAL_S)
+    assert (left, membership.removed) == ([], [])
+
+
 def test_a_server_that_does_not_tell_its_health_is_named_with_the_reason():
     log = Recorder()
     driven(Membership(configuration(*"ams")), [member("a"), member("m"), member("s")], 5, log)
