@@ -59,6 +59,18 @@ class Forwarder:
         self._crossed = crossed
         self._leadership = leadership
         self._servers = servers
+        self._last_leader = ""
+
+    def leader_is(self, address: str) -> None:
+        """Raft names a leader. If the one before it is silent, the calls that wait there fail.
+
+        compat: in Consul they wait until gossip gives that server up, and their HTTP connections count meanwhile.
+        """
+        if address in ("", self._last_leader):
+            return
+        replaced, self._last_leader = self._servers.server_at(self._last_leader), address
+        if replaced is not None:
+            self._pool.abort_if_silent(replaced)
 
     async def to_leader(self, name: str, body: bytes) -> bytes:
         """Raises NoLeader or LeaderNotTracked when nothing was sent, else RPCError with the prefix of one hop."""

@@ -89,7 +89,7 @@ class ServerNode(ServerDelegate):
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
         timers, autopilot = SessionTimers(), make_autopilot(core)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
-        forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.crossed)
+        self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.crossed)
 
         def remote(method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
             return dispatcher.call(method, request)
@@ -271,6 +271,7 @@ class ServerNode(ServerDelegate):
     def _leader_changed(self, address: str, id_: str) -> None:
         self._leader_watch.leader_changed(address)
         self._leader_wait.leader_is(address)
+        self._forwarder.leader_is(address)
 
     def _server_moved(self, info: ServerInfo) -> None:
         """Gossip knows a (new) address of a server: old sessions to it are dropped, and raft need not wait."""

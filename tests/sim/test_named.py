@@ -176,6 +176,25 @@ def test_t_stale_leader_pause():
     run_example(scenario, seed=24)
 
 
+def test_calls_that_wait_at_a_silent_leader_end_soon_after_it_is_replaced():
+    """Else their connections fill a caller's `http_max_conns_per_client` until gossip gives the leader up."""
+
+    async def scenario(run):
+        old, via = await run.cluster.ready(), run.follower().name
+        await run.put(via, "key", "before")
+        old.process.pause()
+        writes = [asyncio.ensure_future(run.ask(via, "PUT", f"/v1/kv/{n}", b"x", timeout_s=40)) for n in range(50)]
+        read = asyncio.ensure_future(run.ask(via, "GET", "/v1/kv/key?raw", timeout_s=40))
+        await another_leader(run, old)
+        await asyncio.wait([read, *writes], timeout=1.6)
+        assert {write.result().status for write in writes} == {500}  # nobody knows whether they were done
+        assert read.result().body == b"before"
+        old.process.resume()
+        await run.alive(within_s=90)
+
+    run_example(scenario, seed=24)
+
+
 def test_t_client_retry_twice():
     """A write whose outcome nobody learned is in the log once or not at all, whoever passed it on."""
 

@@ -14,14 +14,14 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, Disconnected, NetError, RPCError
 from pyconsul_agent.runtime.rpc.decoded_replies import EQUAL_BYTES_MIN, DecodedReplies, EqualReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import WAIT_MAX
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -35,6 +35,7 @@ IDLE_ON_SERVER_S = 120.0
 IDLE_STREAMS_ON_CLIENT = 32
 IDLE_STREAMS_ON_SERVER = 64
 REAP_INTERVAL_S = 10.0
+SILENT_AFTER_S = 1.0
 CALL_TIMEOUT_S = 700.0
 """Longer than the longest blocking query with its jitter and hold time; only a broken server exceeds it."""
 
@@ -160,6 +161,12 @@ class RPCPool:
         if session is not None:
             session.connection.end()
 
+    def abort_if_silent(self, server: ServerAddress) -> None:
+        """Fail the calls that wait at `server`, unless it answers a ping within `SILENT_AFTER_S`."""
+        session = self._sessions.get(server)
+        if session is not None and session.in_flight and not self._closed:
+            self._tasks.start(self._ping_or_abort(server, session), f"ping {server}")
+
     def forget_other_addresses(self, server: ServerAddress) -> None:
         """Drop sessions to where `server` was before it moved."""
         for known in list(self._sessions):
@@ -222,6 +229,16 @@ class RPCPool:
         finally:
             if self._sessions.get(server) is session:
                 del self._sessions[server]
+
+    async def _ping_or_abort(self, server: ServerAddress, session: ServerSession) -> None:
+        try:
+            async with timeout(SILENT_AFTER_S):
+                await self.call(server, STATUS_PING, Empty())
+        except TimeoutError:
+            self._log.warn("ending calls to a server that is silent", server=str(server), calls=session.in_flight)
+            session.abort()
+        except RPCError as error:  # an answer, or a broken connection, which has failed its calls already
+            self._log.debug("pinging server failed", server=str(server), error=str(error))
 
     async def _reap(self) -> None:
         while True:
