@@ -145,7 +145,7 @@ def _imported(name: str) -> Any:
     from importlib import import_module
 
     from pyconsul_agent.api.extras import dependencies
-    from pyconsul_agent.env.collector import without_collections
+    from pyconsul_agent.env.gc_pause import without_collections
 
     with without_collections(), dependencies(f"{__name__}.{name}"):
         found = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

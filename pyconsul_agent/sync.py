@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.api.extras import dependencies
-from pyconsul_agent.env.collector import without_collections
+from pyconsul_agent.env.gc_pause import without_collections
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul, ServiceTLS, tls

@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl
 
 from conformance.differences.compare import Difference
 from conformance.differences.messages import SNAPSHOT, Json, Request
-from pyconsul_agent.state.splits import OVERLOOKED_CAS
+from pyconsul_agent.state.mixed_servers import OVERLOOKED_CAS
 
 EXCEPTIONS_MAX = 15
 Steps = Sequence[Request]

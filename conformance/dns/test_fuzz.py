@@ -5,7 +5,7 @@ import pytest
 from conformance.dns import fuzz
 from pyconsul_agent.interfaces.dns import server
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.prepared import BYTES_MAX
+from pyconsul_agent.interfaces.dns.reply_cache import BYTES_MAX
 from tests.support.memory_net import run
 from tests.support.tiers import fresh, in_full
 

@@ -48,7 +48,7 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.shared import Near
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.seams import unguarded
+from pyconsul_agent.server.protocols import unguarded
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.acl import ACLAuthMethodListStub, ACLPolicyListStub, ACLTokenListStub
 from pyconsul_agent.structs.commands import CommandType

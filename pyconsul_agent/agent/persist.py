@@ -250,7 +250,7 @@ class Persistence:
         return state
 
     async def save_statuses(self, now_ns: int, statuses: Mapping[str, str]) -> None:
-        """Keep the statuses of `checks.kept`. They are no promise: not synced, and a failure is only logged."""
+        """Keep the statuses of `checks.saved_statuses`. No promise: not synced, and a failure is only logged."""
         if not self._dir:
             return
         path, data = f"{self._dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})

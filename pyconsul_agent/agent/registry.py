@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks import exposed
-from pyconsul_agent.agent.checks.kept import FIRST_RUN_S, KeptStatuses, digest
 from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.runners import (
     Result,
@@ -23,6 +22,7 @@ from pyconsul_agent.agent.checks.runners import (
     run_alias,
     run_probe,
 )
+from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, KeptStatuses, digest
 from pyconsul_agent.agent.checks.status import is_first_reason
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.api import blocks
 from pyconsul_agent.api.errors import LockLost
-from pyconsul_agent.env.collector import without_collections
+from pyconsul_agent.env.gc_pause import without_collections
 
 F = TypeVar("F", bound=Callable[..., Any])
 

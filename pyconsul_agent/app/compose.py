@@ -15,12 +15,13 @@ from pyconsul_agent.agent.persist import lock_data_dir, node_id
 from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.agent.watches import Answer, Watches, understood
-from pyconsul_agent.app import insight, parts, xds
+from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.findings import Findings
+from pyconsul_agent.app.host_stats import host_document
+from pyconsul_agent.app.in_process_http import ask, own_api
 from pyconsul_agent.app.joins import Joins, missing_servers
-from pyconsul_agent.app.machine import host_document
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.reload import Reloader, Reread, warn_of_restart
 from pyconsul_agent.app.routes import routes, shortcuts
@@ -34,13 +35,12 @@ from pyconsul_agent.app.settings import (
     request_rates,
     tls_settings,
 )
-from pyconsul_agent.app.watch_api import ask, own_api
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.shortcuts import has_shortcuts
+from pyconsul_agent.env.systemd_notify import Notices
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Contexts, Issued, contents, load_contexts
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, Removed, StartAgain
@@ -73,7 +73,7 @@ class Agent:
         options: Options,
         env: Env,
         logs: LogStream,
-        storage: parts.StorageFactory,
+        storage: factories.StorageFactory,
         *,
         reread: Reread | None = None,
     ) -> None:
@@ -91,7 +91,7 @@ class Agent:
         self._unlock = lock_data_dir(env.files, options.data_dir) if options.data_dir else None
         self.node_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
-        self._own_tokens = parts.make_own_tokens(options, env, self._log)
+        self._own_tokens = factories.make_own_tokens(options, env, self._log)
         self._enrollment = None
         if options.enrolled is not None:
             from pyconsul_agent.app.enrollment import Enrollment
@@ -102,7 +102,7 @@ class Agent:
         )
         logs.on_event = self._metrics.count_event
         listeners = Listeners(self._user_event, self._server_appeared)
-        self.delegate = parts.make_node(
+        self.delegate = factories.make_node(
             options,
             env,
             storage,
@@ -130,7 +130,7 @@ class Agent:
             backups=None if self._enrollment is None else self._enrollment.backup_status,
         )  # fmt: skip
         self._make_interfaces()
-        poster = HTTPPoster(parts.make_client(env, AgentTLS()))  # the agent's certificate is not for them
+        poster = HTTPPoster(factories.make_client(env, AgentTLS()))  # the agent's certificate is not for them
         self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(
             reread, env.blocking, self._registry, self._log, self._take_over, Notices(env.environ)
@@ -139,26 +139,28 @@ class Agent:
     def _make_agent_side(self) -> None:
         """Services, checks and events of this node; they see the cluster side as one delegate."""
         options, env, log, node, tokens = self.options, self._env, self._log, self.delegate, self._own_tokens
-        self.state = parts.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
+        self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
         self._events = Events(options.node_name, self.state.live_services)
-        self._sync = parts.make_anti_entropy(env, self.state, node, tokens, log)
-        self._remote_exec = functools.cache(lambda: parts.make_remote_exec(options, env, node, tokens, log))
-        self._client = parts.make_client(env, self._tls)
-        self._registry = parts.make_registry(options, env, self.state, self._sync, node, self._client, self._tls, log)
-        self._containers = parts.make_containers(options, env, self._registry, tokens, node.tokens, log)
-        self._external = parts.make_external_checks(options, env, node, self._client, self._tls, tokens, log)
-        self._cache = parts.make_cache(options, env, node, log)
+        self._sync = factories.make_anti_entropy(env, self.state, node, tokens, log)
+        self._remote_exec = functools.cache(lambda: factories.make_remote_exec(options, env, node, tokens, log))
+        self._client = factories.make_client(env, self._tls)
+        self._registry = factories.make_registry(
+            options, env, self.state, self._sync, node, self._client, self._tls, log
+        )
+        self._containers = factories.make_containers(options, env, self._registry, tokens, node.tokens, log)
+        self._external = factories.make_external_checks(options, env, node, self._client, self._tls, tokens, log)
+        self._cache = factories.make_cache(options, env, node, log)
 
     def _make_interfaces(self) -> None:
         """HTTP, DNS and the legacy RPC over what is there by now."""
         options, env, log, node, tokens = self.options, self._env, self._log, self.delegate, self._own_tokens
         self._self_endpoints = AgentEndpoints(
-            parts.make_identity(options, self.node_id, self.state),
+            factories.make_identity(options, self.node_id, self.state),
             node,
             AgentActions(self.request_leave, self.stats, self.monitor, self.reload, self.host),
             http_defaults(options, tokens),
         )
-        leaves = parts.make_leaves(env, node, self._cache, log)
+        leaves = factories.make_leaves(env, node, self._cache, log)
         self._grpc = xds.make_port(options, env, self._registry, self._cache, leaves, node.tokens, log.named("envoy"))
         table = routes(
             options,
@@ -171,20 +173,20 @@ class Agent:
             self._self_endpoints,
             env.uuid,
             tokens,
-            parts.make_token_file(options, env, tokens),
+            factories.make_token_file(options, env, tokens),
             self._findings.current,
             env.clock.monotonic,
         )
-        refusals = parts.make_refusals(env, self._metrics, log)
+        refusals = factories.make_refusals(env, self._metrics, log)
         gate = Gate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
-        self._outside = parts.make_outside(options, env, gate)
-        self._pipeline = parts.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
+        self._outside = factories.make_outside(options, env, gate)
+        self._pipeline = factories.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
         quick = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
-        self._http = parts.make_http(options, env, self._pipeline, quick, log)
-        self._dns = parts.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
+        self._http = factories.make_http(options, env, self._pipeline, quick, log)
+        self._dns = factories.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
         self._ipc = None
         if options.ports.rpc > 0:
-            self._ipc = parts.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
+            self._ipc = factories.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
         tokens.watch(self._tokens_changed)
 
     def _ipc_actions(self) -> IPCActions:
@@ -265,7 +267,7 @@ class Agent:
             await self._ipc.start([(host, options.ports.rpc) for host in options.resolved.rpc])
         if options.ports.grpc > 0 or options.ports.grpc_tls > 0:
             self.options = await xds.open_ports(self._grpc, options, self._tls, self._log)
-            self._self_endpoints.show(parts.make_identity(self.options, self.node_id, self.state))
+            self._self_endpoints.show(factories.make_identity(self.options, self.node_id, self.state))
         self._watches.exchange(watches)
         self._tasks.start(self._reloader.run(), "reload")
         await self._join()
@@ -286,7 +288,7 @@ class Agent:
         """Before anything else: get a certificate from the servers, however long that takes, and keep it fresh."""
         if problem := missing_servers(self.options):
             raise ConfigError(self.options.origins.located(problem))
-        source = parts.make_auto_encrypt(
+        source = factories.make_auto_encrypt(
             self.options, self._env, self._tls, self._take_certificate, self._own_tokens, self.delegate, self._log,
             self._joins.find,
         )  # fmt: skip
@@ -423,7 +425,7 @@ class Agent:
         self._certificates.look()
         self.state.set_discard_output(fresh.discard_check_output)
         self.state.set_meta(node_info(options, self.node_id).meta)
-        self._self_endpoints.show(parts.make_identity(options, self.node_id, self.state))
+        self._self_endpoints.show(factories.make_identity(options, self.node_id, self.state))
         self._http.set_connections_per_client(fresh.limits.http_max_conns_per_client)
         if isinstance(self.delegate, ClientNode):
             self.delegate.set_call_limit(fresh.limits.rpc_rate, fresh.limits.rpc_max_burst)
@@ -438,7 +440,7 @@ class Agent:
             )
         self._cache.limit(fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst)
         self._metrics.registry.set_filter(fresh.telemetry.prefix_filter)
-        self._outside.show(parts.make_ui(options, self._env))
+        self._outside.show(factories.make_ui(options, self._env))
         self._pipeline.set_response_headers(fresh.http_config.response_headers)
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
@@ -446,7 +448,7 @@ class Agent:
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """The sections of `consul info`."""
-        return insight.stats(
+        return info.stats(
             self.state,
             {**self.delegate.stats(), **({"external_checks": self._external.stats()} if self._external else {})},
             version=self.options.presented.version,
@@ -463,7 +465,7 @@ class Agent:
 
     def monitor(self, level: str, *, json_lines: bool) -> AsyncIterator[bytes]:
         """The log from `level` on, until the reader goes away."""
-        return insight.log_lines(self._logs, level, json_lines=json_lines)
+        return info.log_lines(self._logs, level, json_lines=json_lines)
 
     # --- callbacks --------------------------------------------------------------------------------------------
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.app.earlier_cluster import give_way
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
-from pyconsul_agent.app.reunion import Reunion
-from pyconsul_agent.app.rivals import give_way
+from pyconsul_agent.app.restore_rejoin import Reunion
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -19,14 +19,14 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Issued
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.runtime.enrollment.ca_copy import keep_ca_copy
-from pyconsul_agent.runtime.enrollment.holdings import Holdings, own_key
+from pyconsul_agent.runtime.enrollment.identity_store import Holdings, own_key
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.service import EnrollmentService
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.swim.keyring import Keyring

@@ -8,8 +8,8 @@ from contextlib import aclosing
 
 from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.app import restore
+from pyconsul_agent.app.earlier_cluster import founded_already, greetings
 from pyconsul_agent.app.joins import Find, finder
-from pyconsul_agent.app.rivals import founded_already, greetings
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env
@@ -20,8 +20,8 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
-from pyconsul_agent.runtime.enrollment.holdings import own_key, write_identity
-from pyconsul_agent.runtime.enrollment.prepared import FILE_BYTES_MAX, read_prepared, token_rows, vouched
+from pyconsul_agent.runtime.enrollment.identity_store import own_key, write_identity
+from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_prepared, token_rows, vouched
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.agent.joining import Join, LastJoin, RetryRules, join_until_done, join_when_stranded
-from pyconsul_agent.app.parts import make_client
+from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log

@@ -15,8 +15,8 @@ from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.meters import HTTPMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED
-from pyconsul_agent.telemetry.outlets import Outlet, Render, dogstatsd_line, statsd_line
 from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Registry
+from pyconsul_agent.telemetry.statsd import Outlet, Render, dogstatsd_line, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
 
 LAG_PROBE_S = 1.0

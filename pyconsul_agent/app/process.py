@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.app.compose import START_AGAIN, Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
-from pyconsul_agent.app.judgment import judge
+from pyconsul_agent.app.preflight import judge
 from pyconsul_agent.app.reload import Reread
 from pyconsul_agent.app.unsupported import without_effect
 from pyconsul_agent.config.banner import banner, opening, ui_address
@@ -22,8 +22,8 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.heap import Heap
 from pyconsul_agent.env.loops import loop_factory
-from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.signals import on_signals
+from pyconsul_agent.env.systemd_notify import Notices
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, one_line

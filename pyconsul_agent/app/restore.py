@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.agent.persist import node_id
-from pyconsul_agent.app.rivals import greetings
+from pyconsul_agent.app.earlier_cluster import greetings
 from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, SET_ASIDE, Enrolled, Options
@@ -18,7 +18,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, reason_of
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
-from pyconsul_agent.runtime.enrollment.holdings import KEY_FILE
+from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.restoring import SavedCluster, authorities_in

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.events import Events
-from pyconsul_agent.agent.plain_reads import SUSPENDING
+from pyconsul_agent.agent.read_shortcuts import SUSPENDING
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.app.metrics import Metrics

@@ -25,7 +25,7 @@ from pyconsul_agent.api.transport import Reply, index_of
 from pyconsul_agent.api.transports.blocking import FAILURES, HTTPTransport, Readable
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import SetupError, Value
-from pyconsul_agent.env.failures import tls_reason
+from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.errors import ConfigError, ConsulError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import parse_bool

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
-from pyconsul_agent.client.plain_reads import ClientReads
+from pyconsul_agent.client.fail_fast_calls import UnheldCalls
+from pyconsul_agent.client.read_shortcuts import ClientReads
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
-from pyconsul_agent.client.unheld import UnheldCalls
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner

@@ -28,7 +28,7 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
-from pyconsul_agent.telemetry.sparing import LimitLog
+from pyconsul_agent.telemetry.log_limits import LimitLog
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")

@@ -7,7 +7,7 @@ from collections import deque
 from typing import Any
 
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.links import BehindLink, Link, Network, PartyNet
+from pyconsul_agent.env.link_faults import BehindLink, Link, Network, PartyNet
 from pyconsul_agent.env.real import new_seed
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.record import replace

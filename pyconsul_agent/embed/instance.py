@@ -24,8 +24,8 @@ from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.embed.faults import Machine
 from pyconsul_agent.embed.trace import Trace
 from pyconsul_agent.env.base import Blocking, Env, NoHost, Worker
+from pyconsul_agent.env.external_work import waited_for
 from pyconsul_agent.env.loop_thread import TurnableClock, TurnableLoop
-from pyconsul_agent.env.outside import waited_for
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, RPCError

@@ -14,8 +14,8 @@ from pyconsul_agent.embed.arguments import plain
 from pyconsul_agent.embed.faults import Faults, Machine
 from pyconsul_agent.embed.instance import Instance
 from pyconsul_agent.embed.trace import Trace
-from pyconsul_agent.env.collector import without_collections
 from pyconsul_agent.env.descriptors import TO_ACCEPT, has_room
+from pyconsul_agent.env.gc_pause import without_collections
 from pyconsul_agent.env.loop_thread import TurnableLoop
 from pyconsul_agent.env.loopback import Place, free_place
 from pyconsul_agent.env.timeouts import timeout

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.env.failures import reason
+from pyconsul_agent.env.net_errors import reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 

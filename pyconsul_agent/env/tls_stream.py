@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, StreamProtocol, Writer
-from pyconsul_agent.env.failures import tls_reason
+from pyconsul_agent.env.net_errors import tls_reason
 
 READ_BYTES = 16 * 1024
 """The most that a record holds: no read gives more, and room for more costs ten times what deciphering does."""

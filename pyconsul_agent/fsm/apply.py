@@ -16,13 +16,13 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.state import (
     config_entry,
     coordinate,
+    dropped_data,
     indexes,
     intention,
     kv,
-    losses,
+    mixed_servers,
     prepared_query,
     registration,
-    splits,
     system,
     tombstone,
     virtual_ip,
@@ -253,7 +253,7 @@ def _manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
 
 def _kept(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> None:
-        from pyconsul_agent.fsm.kept import commands
+        from pyconsul_agent.fsm.opaque import commands
 
         commands.apply(txn, kind, body)
 
@@ -325,7 +325,7 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
         indexes.raise_outdated(txn)
     except NotApplied as error:
         txn.undo()
-        losses.note(txn, str(error))
+        dropped_data.note(txn, str(error))
         result = error
     except (RPCError, DecodeError) as error:
         txn.abort()
@@ -341,9 +341,9 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     if isinstance(result, transactions.Outcome) and result.errors:
         txn.abort()
         if result.commits_at_consul:
-            splits.keep(txn, splits.OVERLOOKED_CAS)
+            mixed_servers.keep(txn, mixed_servers.OVERLOOKED_CAS)
     else:
         txn.commit()
         if txn.splits:
-            splits.keep(txn, *txn.splits)
+            mixed_servers.keep(txn, *txn.splits)
     return result

@@ -16,7 +16,7 @@ from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.record import fields
-from pyconsul_agent.state import kv, losses
+from pyconsul_agent.state import dropped_data, kv
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
 from pyconsul_agent.state.recorder import Recorder
 from pyconsul_agent.state.store import Store
@@ -138,7 +138,7 @@ class StateMachine:
         return result
 
     def _warn_of_findings(self) -> None:
-        told, self._findings = self._findings, losses.findings(self.store)
+        told, self._findings = self._findings, dropped_data.findings(self.store)
         for finding in self._findings:
             if finding not in told:
                 self._warn(f"the state has data of a later version of Consul, {finding}")

@@ -1,7 +1,7 @@
 """Writes and reads the state as a stream of typed records: the content of raft snapshots and `snapshot save`.
 
 The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Those
-of cluster peering and resources are only kept (`fsm.kept`). What stands behind which gateway is in no record: it
+of cluster peering and resources are only kept (`fsm.opaque`). What stands behind which gateway is in no record: it
 follows from the others, and is worked out when all have been read.
 """
 
@@ -15,7 +15,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.state import config_entry, gateway, losses, node_index, virtual_ip
+from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
 from pyconsul_agent.state.registration import node_of
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
@@ -220,7 +220,7 @@ class _Loader:
             raise DecodeError(f"Unrecognized msg type: {kind}")
 
     def _keep(self, kind: int, value: Any) -> None:
-        from pyconsul_agent.fsm.kept import commands
+        from pyconsul_agent.fsm.opaque import commands
 
         try:
             key, row = commands.record(kind, value)
@@ -326,7 +326,7 @@ class _Loader:
         self._derive()
         with self.store.begin(self.last_index) as txn:
             for name in sorted(self._lost):
-                losses.note(txn, f"field {name}")
+                dropped_data.note(txn, f"field {name}")
 
     def _spell_indexes(self) -> None:
         """Consul has one index for all spellings of a service's name, under the one that was written last."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state import losses
+from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.msgpack import unpack
@@ -33,7 +33,7 @@ def read(txn: Txn, form: type[T], body: bytes) -> T:
     for name in lost:
         if name.endswith(".PeerName"):  # without it, the command would change a local node of the same name
             raise OfPeer(IMPORTED)
-        losses.note(txn, f"field {name}")
+        dropped_data.note(txn, f"field {name}")
     return request
 
 

@@ -19,7 +19,7 @@ from pyconsul_agent.errors import ConsulError, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.unsupported import SERVED_PROXIES, Unsupported
-from pyconsul_agent.telemetry.sparing import OnceLog
+from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.version import ENVOY_VERSION_MIN
 from pyconsul_agent.wire.grpc import STATUS_TEXT_MAX, GRPCError, Status, encode_message
 from pyconsul_agent.wire.xds import REQUEST, DeltaRequest

@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
 from pyconsul_agent.acl.policies import Authorizers, PolicyText, policies_of
-from pyconsul_agent.acl.remembered import Remembered
 from pyconsul_agent.acl.resolved import Links, ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.acl.token_cache import Remembered
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import Forbidden

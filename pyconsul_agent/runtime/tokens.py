@@ -19,15 +19,15 @@ from contextlib import suppress
 
 from pyconsul_agent.acl.authorizer import authorizer
 from pyconsul_agent.acl.policies import Authorizers, expires_ns
-from pyconsul_agent.acl.remembered import Remembered
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken, effective_secret
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.acl.token_cache import Remembered
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, Forbidden, PermissionDenied, TokenNotFound, UnknownToken
-from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.telemetry.log_limits import SparingLog
 
 ACLS_OFF_S = 120.0
 """So long nothing is asked after a server has said that its ACLs are off."""

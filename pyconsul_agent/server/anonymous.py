@@ -7,7 +7,7 @@ import ssl
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.connect_ca import CASignRequest, SignedResponse
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN
 from pyconsul_agent.structs.requests import DCSpecificRequest

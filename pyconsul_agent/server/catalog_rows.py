@@ -1,4 +1,4 @@
-"""Serves DNS's fast path (`agent.plain_reads`) straight from the catalog's rows: a node, a service's instances.
+"""Serves DNS's fast path (`agent.read_shortcuts`) straight from the catalog's rows: a node, a service's instances.
 
 Implements `interfaces.dns.direct.Rows`. Rights and metrics are those of `Catalog.NodeServices` and
 `Health.ServiceNodes`; every refusal is left to these endpoints.
@@ -16,7 +16,7 @@ from pyconsul_agent.server.acl.view import has_hidden, view_of
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.later_requests import decode_call
-from pyconsul_agent.server.plain_reads import CALL_BYTES_MAX, CALLS_MAX, ServerReads, known_rights
+from pyconsul_agent.server.read_shortcuts import CALL_BYTES_MAX, CALLS_MAX, ServerReads, known_rights
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.state import catalog, health, node_index
 from pyconsul_agent.state.table import fold
@@ -28,7 +28,7 @@ from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.structs.slices import LARGE
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.catalog_reads import Options, encode_node_reply, node_call, split_node_call
-from pyconsul_agent.wire.plain_reads import NOT_BLOCKING, Answered, is_plain
+from pyconsul_agent.wire.read_shortcuts import NOT_BLOCKING, Answered, is_plain
 
 
 class CatalogRows:

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import Timeout, timeout
 from pyconsul_agent.errors import NoLeader, RaftError, RPCError
-from pyconsul_agent.server.seams import Leadership
+from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire import netrpc
 

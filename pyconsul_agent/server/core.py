@@ -22,7 +22,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.gossip_pools import make_pools
-from pyconsul_agent.server.history.keeping import Keeper
+from pyconsul_agent.server.history.lifecycle import Keeper
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.methods import HISTORY_HEAD

@@ -16,11 +16,11 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.diagnosis import LeaderWatch
 from pyconsul_agent.server.directory import address_of, servers_by_id
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.measures import Gauge, ServerMeasures
+from pyconsul_agent.server.gauges import Gauge, ServerMeasures
 from pyconsul_agent.server.metered import MeteredDispatch
-from pyconsul_agent.server.plain_reads import ServerReads
-from pyconsul_agent.server.plain_writes import ServerWrites
+from pyconsul_agent.server.read_shortcuts import ServerReads
 from pyconsul_agent.server.snapshots import Snapshots
+from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.coordinate import COORDINATES

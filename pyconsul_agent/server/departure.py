@@ -14,7 +14,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NoSuccessor, RaftError, RPCError
-from pyconsul_agent.server.seams import Membership
+from pyconsul_agent.server.protocols import Membership
 from pyconsul_agent.structs.raft import Suffrage
 
 REMOVAL_GRACE_S = 5.0

@@ -34,7 +34,7 @@ from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import AsksPeer, decode_call
-from pyconsul_agent.server.seams import AdmitLarge, Endpoint, Guarding
+from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, Guarding
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import PEERING_IMPORTED, Method, Where
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions, TxnReadResponse, WriteRequest

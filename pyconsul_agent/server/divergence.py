@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.state import losses
+from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
@@ -41,7 +41,7 @@ def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented
     """What has happened, then what may."""
     theirs = [each for each in servers if not each.is_ours]
     ahead = sorted(line for each in theirs for line in risks(each, store, presented))
-    return (*losses.findings(store), *_peer_upstreams(store), *(_splits(store) if theirs else ()), *ahead)
+    return (*dropped_data.findings(store), *_peer_upstreams(store), *(_splits(store) if theirs else ()), *ahead)
 
 
 def _splits(store: Store) -> Iterator[str]:

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
-from pyconsul_agent.server.seams import Leadership
+from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.wire import netrpc
 

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.kept.peering import NAME, STREAM_STATUS
+from pyconsul_agent.fsm.opaque.peering import NAME, STREAM_STATUS
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata, UnaryMethod
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.methods import PEERING_LIST, PEERING_TRUST_BUNDLES, Method
 from pyconsul_agent.structs.peering import IndexedMessages
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint

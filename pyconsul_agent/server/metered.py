@@ -10,8 +10,8 @@ from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.errors import RPCRateExceeded
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.server.request_limits import RequestLimiter
-from pyconsul_agent.server.seams import Endpoint
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.telemetry.meters import RPCMeter

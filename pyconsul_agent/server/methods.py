@@ -37,9 +37,9 @@ from pyconsul_agent.server.endpoints.virtual_ip import ManualIPs
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.leader.entry_replication import EntryReplication
 from pyconsul_agent.server.leader.federation import Federation
+from pyconsul_agent.server.leader.server_health import Standing
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.leader.standing import Standing
-from pyconsul_agent.server.seams import Endpoint, HTTPCall, Remote
+from pyconsul_agent.server.protocols import Endpoint, HTTPCall, Remote
 from pyconsul_agent.version import VersionGate
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.control import Admit, access_control
-from pyconsul_agent.server.acl.web import Web
+from pyconsul_agent.server.acl.http_client import Web
 from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
 from pyconsul_agent.server.config import ServerConfig
@@ -36,16 +36,16 @@ from pyconsul_agent.server.diagnosis import LeaderWatch, facts_of
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import divergence, risks
 from pyconsul_agent.server.forward import Forwarder
+from pyconsul_agent.server.gauges import ServerMeasures
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.measures import ServerMeasures
 from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.pools import PoolWatcher
+from pyconsul_agent.server.protocols import Enrolling, HTTPCall, Remote
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
-from pyconsul_agent.server.seams import Enrolling, HTTPCall, Remote
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
 from pyconsul_agent.structs.methods import Method

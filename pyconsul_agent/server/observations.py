@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.leader.standing import Standing
-from pyconsul_agent.server.seams import Enrolling
+from pyconsul_agent.server.leader.server_health import Standing
+from pyconsul_agent.server.protocols import Enrolling
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.state.table import fold

@@ -8,8 +8,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RETRY_ELSEWHERE, RETRY_LATER, RPCError
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rate import TokenBucket
+from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.telemetry.meters import RPCMeter
-from pyconsul_agent.telemetry.sparing import LimitLog
 
 BURST_S = 10
 """The requests of so many seconds may come at once."""

@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSource
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.forward import ServerLookup
-from pyconsul_agent.server.seams import Leadership
+from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse

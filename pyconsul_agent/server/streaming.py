@@ -18,7 +18,7 @@ from pyconsul_agent.errors import NoPathToDatacenter, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.feeds import Feeds
 from pyconsul_agent.server.forward import ServerLookup
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER
 from pyconsul_agent.structs.requests import TransferLeaderRequest

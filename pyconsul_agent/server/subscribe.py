@@ -15,7 +15,7 @@ from pyconsul_agent.acl.resolved import RightEnded, TokenResolver, effective_sec
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.kept.imported import has_service
+from pyconsul_agent.fsm.opaque.imported import has_service
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.dispatch import RESTORING

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.owner import OWNER, is_dead
-from pyconsul_agent.sim.seams import Network
+from pyconsul_agent.sim.protocols import Network
 
 RECEIVE_BUFFER_DATAGRAMS = 256
 DRAIN_MAX = 64

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.env.failures import listen_failure
+from pyconsul_agent.env.net_errors import listen_failure
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.sim.disk import SimDisk
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from pyconsul_agent.env.base import Address, Datagrams, Listener
-from pyconsul_agent.env.failures import dial_failure, listen_failure, tls_reason
+from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialError, NetError
 from pyconsul_agent.hostport import endpoint
@@ -18,7 +18,7 @@ from pyconsul_agent.sim.datagram import SimDatagrams
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.listener import Factory, SimListener
 from pyconsul_agent.sim.owner import OWNER, is_dead
-from pyconsul_agent.sim.seams import Network
+from pyconsul_agent.sim.protocols import Network
 from pyconsul_agent.sim.stream import SimTransport
 
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)

@@ -12,7 +12,7 @@ from typing import Any
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.owner import OWNER, is_dead
-from pyconsul_agent.sim.seams import Network
+from pyconsul_agent.sim.protocols import Network
 from pyconsul_agent.sim.stream import SimTransport
 
 BACKLOG_MAX = 128

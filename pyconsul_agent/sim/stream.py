@@ -23,7 +23,7 @@ from typing import Any
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.owner import OWNER, is_dead
-from pyconsul_agent.sim.seams import Network
+from pyconsul_agent.sim.protocols import Network
 
 WINDOW_BYTES = 256 * 1024
 """Sent and not yet read by the peer's application."""

@@ -7,7 +7,8 @@ from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state import gateway, splits, virtual_ip
+from pyconsul_agent.state import gateway, mixed_servers, virtual_ip
+from pyconsul_agent.state.config_errors import several
 from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
 from pyconsul_agent.state.discovery_chain import (
     ChainEntries,
@@ -17,7 +18,6 @@ from pyconsul_agent.state.discovery_chain import (
     key,
     proxy_protocol,
 )
-from pyconsul_agent.state.problems import several
 from pyconsul_agent.state.store import Store, Tables, Txn, unserved_parts
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join
@@ -117,8 +117,8 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
 
 
 def _note_spelling(txn: Txn, entry: ConfigEntry) -> None:
-    if splits.other_spelling(txn.tables, entry):
-        splits.keep(txn, splits.MISSPELLED_ENTRY)
+    if mixed_servers.other_spelling(txn.tables, entry):
+        mixed_servers.keep(txn, mixed_servers.MISSPELLED_ENTRY)
 
 
 def for_log(entry: ConfigEntry) -> ConfigEntry:

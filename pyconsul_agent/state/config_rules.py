@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.state.config_errors import is_domain_name, meta_problems, methods_problem, several
 from pyconsul_agent.state.intention_rules import normalized_intentions, validate_intentions
-from pyconsul_agent.state.problems import is_domain_name, meta_problems, methods_problem, several
 from pyconsul_agent.structs.base import Float32
 from pyconsul_agent.structs.config_entry import (
     IngressGatewayConfigEntry,

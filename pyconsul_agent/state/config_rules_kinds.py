@@ -8,8 +8,8 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.state.config_errors import HTTP_METHODS, is_domain_name, meta_problems
 from pyconsul_agent.state.config_rules_later import PORT_MAX, Problems, raise_first, tls_problems, together
-from pyconsul_agent.state.problems import HTTP_METHODS, is_domain_name, meta_problems
 from pyconsul_agent.structs import config_api_gateway as api
 from pyconsul_agent.structs import config_jwt as jwt
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, INLINE_CERTIFICATE, WILDCARD, kind_of

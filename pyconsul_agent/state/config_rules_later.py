@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state.problems import is_domain_name, several
+from pyconsul_agent.state.config_errors import is_domain_name, several
 from pyconsul_agent.structs import config_entry as entries
 from pyconsul_agent.structs import config_routing as routing
 from pyconsul_agent.structs.catalog import AccessLogsConfig, EnvoyExtension

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
-from pyconsul_agent.state import losses
+from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store, Tables, is_template
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import unsupported
@@ -28,7 +28,7 @@ RIGHTS = (
 def obstacles(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
     """Each thing that stops working, with the names of the rows, or of the services in files, that it concerns."""
     tables = store.tables
-    found: dict[str, dict[str, None]] = {line: {} for line in losses.of_records(store)}
+    found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.of_records(store)}
     for entry in tables.config_entries.scan():
         for line in unserved(entry):
             found.setdefault(line, {})[_name(entry)] = None

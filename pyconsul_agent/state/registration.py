@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state import gateway, node_index, splits, virtual_ip
+from pyconsul_agent.state import gateway, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import ServiceRow, Txn, check_key, kind_index, node_prefix, service_index, service_key
 from pyconsul_agent.state.table import fold
@@ -52,7 +52,7 @@ def node_of(request: RegisterRequest) -> Node:
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
     if check.node != node:
         if fold(check.node) == fold(node):
-            splits.keep(txn, splits.MISSPELLED_NODE)
+            mixed_servers.keep(txn, mixed_servers.MISSPELLED_NODE)
         raise RPCError(f'check node "{check.node}" does not match node "{node}"')
     try:
         put_check(txn, check)
@@ -83,9 +83,9 @@ def put_node(txn: Txn, node: Node) -> None:
     if existing is not None and equal_but_for_indexes(existing, node):
         return
     if existing is not None and existing.node != node.node:
-        splits.note(txn, splits.RESPELLED_NODE)
+        mixed_servers.note(txn, mixed_servers.RESPELLED_NODE)
     elif existing is not None and equal_but_for_indexes(existing, replace(node, locality=existing.locality)):
-        splits.note(txn, splits.UNSEEN_CHANGE)
+        mixed_servers.note(txn, mixed_servers.UNSEEN_CHANGE)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
     _respell(txn, row.node)
     txn.put(txn.tables.nodes, fold(row.node), row)
@@ -154,7 +154,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
         if owner is None:
             raise RPCError("Missing node registration")
         if old is not None and _is_unseen_change(old, row):
-            splits.note(txn, splits.UNSEEN_CHANGE)
+            mixed_servers.note(txn, mixed_servers.UNSEEN_CHANGE)
         row = replace(row, create_index=old.create_index if old else txn.index, modify_index=txn.index)
         txn.put(txn.tables.services, key, ServiceRow(owner.node, row))
         txn.raise_index(SERVICES, service_index(row.service), kind_index(row.kind))
@@ -264,8 +264,8 @@ def deregister(txn: Txn, node: str, service_id: str, check_id: str) -> None:
 def deregister_service(txn: Txn, node: str, service_id: str) -> None:
     """Delete an instance whose node stays."""
     row = txn.tables.services.get(service_key(node, service_id))
-    if row is not None and splits.misspelled_checks(txn.tables, row):
-        splits.note(txn, splits.MISSPELLED_CHECK)
+    if row is not None and mixed_servers.misspelled_checks(txn.tables, row):
+        mixed_servers.note(txn, mixed_servers.MISSPELLED_CHECK)
     delete_service(txn, node, service_id)
 
 

@@ -202,7 +202,7 @@ class Tables:
     def __init__(self) -> None:
         self.index: Table[int] = Table(INDEX_TABLE)
         """Name of a table, or of a part such as `service.web` -> the raft index of its last change. Blocking queries
-        take their index from here. `state.losses` keeps its notes here too."""
+        take their index from here. `state.dropped_data` keeps its notes here too."""
         self.nodes: Table[Node] = Table("nodes", {"id": lambda row: (fold(row.id),) if row.id else ()})
         """By node name."""
         self.services: Table[ServiceRow] = Table(
@@ -370,8 +370,8 @@ class Store:
         self.on_replaced: Callable[[], None] | None = None
         """Hears of a restore that takes the place of some state, as that of a server's start does not."""
         self.splits: dict[str, int] = {}
-        """A way in which Consul's servers apply a command otherwise (`state.splits`) -> the first index at which that
-        happened since the last restore."""
+        """A way in which Consul's servers apply a command otherwise (`state.mixed_servers`) -> the first index at
+        which that happened since the last restore."""
         self._versions = {KV: 0, CATALOG: 0}
         """See `version`. Both only grow, and a restore raises both."""
         self._open = False

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.state import intention, kv, registration, splits
+from pyconsul_agent.state import intention, kv, mixed_servers, registration
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import Txn, check_key, row_id, service_key
 from pyconsul_agent.state.table import fold
@@ -258,7 +258,7 @@ def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
         if op.verb == "delete-cas" and stored != wanted:
             raise RPCError(f"failed to delete {words}, index is stale")
         if not (op.check.node and op.check.check_id):
-            splits.note(txn, splits.VAGUE_DELETION)
+            mixed_servers.note(txn, mixed_servers.VAGUE_DELETION)
         registration.delete_check(txn, op.check.node, op.check.check_id)
         return []
     raise RPCError(f'unknown Check verb "{op.verb}"')

@@ -38,8 +38,8 @@ from pyconsul_agent.structs.raft import (
 )
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go.gotime import encode_time
+from pyconsul_agent.wire.msgpack_scanner import ValueScanner
 from pyconsul_agent.wire.protobuf import BYTES, VARINT, bytes_field, fields_of, number_field
-from pyconsul_agent.wire.stream import ValueScanner
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 REPLY_BYTES_MAX = 1024 * 1024

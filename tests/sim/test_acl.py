@@ -15,7 +15,7 @@ from pyconsul_agent.errors import TokenNotFound
 from pyconsul_agent.interfaces.http.server.message import Query, Request
 from pyconsul_agent.interfaces.http.server.pipeline import redact
 from pyconsul_agent.server.acl.guard import Guard
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.structs.acl import ACL, ACLToken
 from pyconsul_agent.structs.acl_methods import GET_POLICY
 from pyconsul_agent.structs.catalog import ServiceDefinition

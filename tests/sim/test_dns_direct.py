@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.interfaces.dns import direct, lookup, prepared, resolve
+from pyconsul_agent.interfaces.dns import direct, lookup, reply_cache, resolve
 from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.session import BURST_S
@@ -106,7 +106,7 @@ def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypa
     draw, soa = random.Random(f"{place} {secured}"), resolve.soa
     monkeypatch.setattr(resolve, "soa", lambda zone, config, now: soa(zone, config, 1))
     for module in (direct, lookup):
-        monkeypatch.setattr(module, "order", lambda _, *counts: prepared.order(random.Random(5), *counts))
+        monkeypatch.setattr(module, "order", lambda _, *counts: reply_cache.order(random.Random(5), *counts))
 
     async def scenario(site):
         tokens = [await site.api.token(SOME)] * 5 + ["", "unknown"] if secured else [""]

@@ -3,7 +3,7 @@
 import asyncio
 import os
 
-from pyconsul_agent.runtime.enrollment.prepared import prepare
+from pyconsul_agent.runtime.enrollment.init_secret import prepare
 from pyconsul_agent.wire.go import gojson
 from tests.sim.enrollment_support import simulate
 

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.grpc_peering import SERVICE, peering_reads
 from pyconsul_agent.sim.env import WALL_START_NS
-from pyconsul_agent.state import losses
+from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.config_entry import content
 from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.structs.raft import LogEntry
@@ -79,7 +79,7 @@ async def serve(server, method, body):
 def test_every_config_entry_of_a_snapshot_comes_out_as_it_went_in(name):
     state = machine(stream_of(name))
     assert entries_in(written(state)) == entries_in(stream_of(name))
-    assert [line for line in losses.findings(state.store) if "not applied" in line or ": field" in line] == []
+    assert [line for line in dropped_data.findings(state.store) if "not applied" in line or ": field" in line] == []
 
 
 def test_the_log_leads_to_the_entries_and_virtual_ips_of_its_snapshot():
@@ -91,7 +91,7 @@ def test_the_log_leads_to_the_entries_and_virtual_ips_of_its_snapshot():
     own = (b"Hash", b"Conditions")  # the leader's controller sorts the conditions in its own state
     assert entries_in(written(state), *own) == entries_in(stream_of("raft-log.end"), *own)
     assert state.store.tables.virtual_ips.scan() == expected.store.tables.virtual_ips.scan()
-    assert [line for line in losses.findings(state.store) if "not applied" in line] == []
+    assert [line for line in dropped_data.findings(state.store) if "not applied" in line] == []
 
 
 def comparable(method, body):

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from tests.sim.dns_support import DNS_PORT, ask
 from tests.sim.single import register, send, with_agents
 from tests.sim.versions_support import EACH_VERSION
-from tests.unit.state.fsm_kept_support import EAST, proto
+from tests.unit.state.fsm_opaque_support import EAST, proto
 
 MESH = {"connect": {"enabled": True}}
 

@@ -7,7 +7,7 @@ from pyconsul_agent.agent.proxy_reads import ProxyReads
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.telemetry.sparing import FORGET_S, LimitLog
+from pyconsul_agent.telemetry.log_limits import FORGET_S, LimitLog
 from tests.support.acl_cluster import ROOT, simulate
 
 

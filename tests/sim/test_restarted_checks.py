@@ -5,7 +5,7 @@ import errno
 
 import pytest
 
-from pyconsul_agent.agent.checks.kept import AGE_S_MAX, FIRST_RUN_S, OUTPUT
+from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX, FIRST_RUN_S, OUTPUT
 from pyconsul_agent.agent.persist import STATUSES_FILE
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import serve_streams

@@ -18,7 +18,7 @@ from typing import Any
 
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.server.history.journal import WRITE_AFTER_S
-from pyconsul_agent.server.history.keeping import FOLDER
+from pyconsul_agent.server.history.lifecycle import FOLDER
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, Node, Unmet
 from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.env import make_env

@@ -18,7 +18,7 @@ from pyconsul_agent.agent.outgoing.request import BadRequest, Request, message, 
 from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import open_by_name
-from pyconsul_agent.env.failures import reason, tls_reason
+from pyconsul_agent.env.net_errors import reason, tls_reason
 from pyconsul_agent.env.timeouts import timeout_at
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout

@@ -26,7 +26,7 @@ _CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
 
 
 class Providers:
-    """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.web.Web`."""
+    """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.http_client.Web`."""
 
     def __init__(self, client: Callable[[AgentTLS], Client]) -> None:
         self._client = client
@@ -46,7 +46,7 @@ class Providers:
     async def request(
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
     ) -> tuple[int, bytes]:
-        """Implements `server.seams.HTTPCall`."""
+        """Implements `server.protocols.HTTPCall`."""
         named = (("User-Agent", USER_AGENT), *headers)
         request = Request(url=url, method=method, headers=named, body=body, keeps_tls=True, skip_verify=not verify)
         found = Head(REPLY_BYTES_MAX)

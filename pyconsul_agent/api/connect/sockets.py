@@ -9,7 +9,7 @@ import os
 import socket
 from pathlib import Path
 
-from pyconsul_agent.env.failures import dial_failure, listen_failure, tls_reason
+from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
 from pyconsul_agent.env.real_net import bind_socket, connect_socket, family_of, set_stream_options
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError

@@ -17,7 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import DecodeError, naming
-from pyconsul_agent.runtime.enrollment.prepared import Prepared, prepare, read_prepared
+from pyconsul_agent.runtime.enrollment.init_secret import Prepared, prepare, read_prepared
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson

@@ -7,7 +7,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 
-from pyconsul_agent.app.survivors import Survivor, examine, request_recovery
+from pyconsul_agent.app.quorum_recovery import Survivor, examine, request_recovery
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize

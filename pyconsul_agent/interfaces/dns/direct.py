@@ -17,7 +17,7 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, finish_udp
 from pyconsul_agent.interfaces.dns.plan import NodeLookup, ServiceLookup
-from pyconsul_agent.interfaces.dns.prepared import Fixed, order
+from pyconsul_agent.interfaces.dns.reply_cache import Fixed, order
 from pyconsul_agent.interfaces.dns.resolve import Asked, Built
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node

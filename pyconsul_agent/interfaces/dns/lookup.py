@@ -17,7 +17,7 @@ from pyconsul_agent.interfaces.dns import large, resolve
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
-from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, order
+from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, order
 from pyconsul_agent.interfaces.dns.resolve import Asked, Built
 from pyconsul_agent.record import fill, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds

@@ -1,6 +1,6 @@
 """DNS over UDP and TCP: reads queries, answers each in a job (`env.inline`) with a deadline, and keeps every limit.
 
-In front of that stand, for UDP, the cache of replies (`prepared`) and the shortcut of plain reads (`plain_reads`).
+In front of that stand, for UDP, the cache of replies (`reply_cache`) and the shortcut of plain reads (`shortcuts`).
 UDP replies leave from the address that the query came to. Queries that a TCP client sends without waiting are worked
 on together, and answered in their order.
 """
@@ -15,13 +15,13 @@ from ipaddress import ip_address
 
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.plain_reads import Reads
+from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_of, serve_streams
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
@@ -29,9 +29,9 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import Rows
 from pyconsul_agent.interfaces.dns.finish import failure, finish_in_steps, refusal
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
-from pyconsul_agent.interfaces.dns.plain_reads import PlainQuestions, Send
-from pyconsul_agent.interfaces.dns.prepared import LocalCatalog, PreparedReplies, source_of
 from pyconsul_agent.interfaces.dns.recursor import Recursor
+from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedReplies, source_of
+from pyconsul_agent.interfaces.dns.shortcuts import PlainQuestions, Send
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, parse_query, parse_usual_query

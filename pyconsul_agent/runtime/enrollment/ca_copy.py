@@ -7,8 +7,8 @@ from functools import partial
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.runtime.enrollment.holdings import Holdings
-from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.telemetry.log_limits import SparingLog
 
 RETRY_S = 5.0
 

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Clock, Net, open_stream
-from pyconsul_agent.env.failures import tls_reason
+from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, UnknownMethod

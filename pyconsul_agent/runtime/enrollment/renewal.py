@@ -17,14 +17,14 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.grants import proof_of
-from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import Holdings
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.enrollment import GENERATION_TAG, Grant, GrantReply, GrantRequest
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.telemetry.log_limits import SparingLog
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 15.0
 LOOK_S = 5.0

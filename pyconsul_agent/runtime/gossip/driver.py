@@ -14,13 +14,13 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, DialRefused, NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
+from pyconsul_agent.runtime.gossip.duplicate_id import TwinWatch
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
+from pyconsul_agent.runtime.gossip.futures import Waiting
 from pyconsul_agent.runtime.gossip.options import GossipOptions
 from pyconsul_agent.runtime.gossip.reports import REPORT_TYPE
 from pyconsul_agent.runtime.gossip.snapshot_file import SnapshotFile
 from pyconsul_agent.runtime.gossip.streams import GossipStreams, Spawn
-from pyconsul_agent.runtime.gossip.twins import TwinWatch
-from pyconsul_agent.runtime.gossip.waiting import Waiting
 from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.serf.effects import (
     AppendSnapshot,

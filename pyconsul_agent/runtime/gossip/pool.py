@@ -21,11 +21,11 @@ from pyconsul_agent.runtime.gossip.address import JoinTarget, errors_text, parse
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.driver import GossipDriver
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
+from pyconsul_agent.runtime.gossip.futures import Waiting
 from pyconsul_agent.runtime.gossip.options import GossipOptions
 from pyconsul_agent.runtime.gossip.rejoin import rejoin
 from pyconsul_agent.runtime.gossip.reports import Reports
 from pyconsul_agent.runtime.gossip.snapshot_file import SnapshotFile
-from pyconsul_agent.runtime.gossip.waiting import Waiting
 from pyconsul_agent.serf import keys
 from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.serf.effects import QueryReceived, Reconnect

@@ -21,7 +21,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.search import Search
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.member import MemberEvent
-from pyconsul_agent.wire import known_servers, local_question
+from pyconsul_agent.wire import known_servers, server_search
 from pyconsul_agent.wire.known_servers import KnownServer, Memory
 
 GROUP: Address = ("239.255.83.3", 8303)
@@ -216,9 +216,9 @@ class ServerSearch:
 
     def _ask(self, missing: Sequence[KnownServer]) -> None:
         if self._voice is not None:
-            self._nonce = self._env.token_bytes(local_question.NONCE_BYTES)
+            self._nonce = self._env.token_bytes(server_search.NONCE_BYTES)
             secrets = self._secrets(server.id for server in missing)
-            self._voice.send(local_question.question(secrets, self._nonce), GROUP)
+            self._voice.send(server_search.question(secrets, self._nonce), GROUP)
 
     def _asked(self, data: bytes, from_: Address) -> None:
         """Somebody looks for servers."""
@@ -228,7 +228,7 @@ class ServerSearch:
             return
         self._answers = second, count + 1
         try:
-            answer = local_question.answer(data, self._secrets([self._options.own_id]), *self._options.address)
+            answer = server_search.answer(data, self._secrets([self._options.own_id]), *self._options.address)
         except DecodeError as error:
             self._log.debug("a question ignored", from_=from_[0], error=error.reason)
             return
@@ -237,7 +237,7 @@ class ServerSearch:
 
     def _answered(self, data: bytes, from_: Address) -> None:
         try:
-            host, port = local_question.answered(data, self._secrets(self.names()), self._nonce)
+            host, port = server_search.answered(data, self._secrets(self.names()), self._nonce)
         except DecodeError as error:
             self._log.debug("an answer ignored", from_=from_[0], error=error.reason)
             return

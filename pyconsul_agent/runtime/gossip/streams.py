@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul_agent.env.base import Net, open_stream, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint

@@ -58,7 +58,7 @@ SHUT_DOWN = "raft is already shutdown"
 
 
 class RaftNode:
-    """One server's raft. Satisfies `server.seams` Proposer, Leadership and Membership."""
+    """One server's raft. Satisfies `server.protocols` Proposer, Leadership and Membership."""
 
     def __init__(
         self,

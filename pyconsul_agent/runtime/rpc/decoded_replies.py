@@ -7,11 +7,11 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.recent import Recent
+from pyconsul_agent.env.short_lived_cache import Recent
 from pyconsul_agent.record import fill
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.plain_reads import KeptReply
+from pyconsul_agent.wire.read_shortcuts import KeptReply
 from pyconsul_agent.wire.sliced import decode_in_steps
 
 ReplyT = TypeVar("ReplyT")

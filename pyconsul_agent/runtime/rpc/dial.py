@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Net, open_stream
-from pyconsul_agent.env.failures import dial_failure, tls_reason
+from pyconsul_agent.env.net_errors import dial_failure, tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import secure

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX
-from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.telemetry.log_limits import SparingLog
 
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.record import Record

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
 from pyconsul_agent.runtime.rpc.requests import Requests, RPCService
 from pyconsul_agent.wire import netrpc
-from pyconsul_agent.wire.plain_reads import Answered
+from pyconsul_agent.wire.read_shortcuts import Answered
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 ServePlain = Callable[[str, bytes, Answered], None]

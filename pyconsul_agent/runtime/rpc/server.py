@@ -14,7 +14,7 @@ from functools import partial
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
@@ -23,7 +23,7 @@ from pyconsul_agent.runtime.rpc.accept import Accepted, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, close_writer
 from pyconsul_agent.runtime.rpc.requests import Requests, RPCLimits, RPCService
 from pyconsul_agent.runtime.rpc.served_streams import ServedSession, ServePlain
-from pyconsul_agent.telemetry.sparing import LimitLog
+from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.wire.netrpc import FirstByte
 
 ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, Address], Awaitable[None]]

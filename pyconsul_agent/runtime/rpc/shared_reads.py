@@ -1,4 +1,4 @@
-"""Forwards the reads of the shortcuts (`agent.plain_reads`), whose askers are callbacks and not coroutines."""
+"""Forwards the reads of the shortcuts (`agent.read_shortcuts`), whose askers are callbacks and not coroutines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, Unsent
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.session import ServerSession
-from pyconsul_agent.wire.plain_reads import Answered
+from pyconsul_agent.wire.read_shortcuts import Answered
 
 
 class SharedReads:
@@ -35,7 +35,7 @@ class SharedReads:
         """Whom to ask in this turn of the loop, and its time."""
 
     def forward(self, name: str, body: bytes, answered: Answered) -> None:
-        """See `agent.plain_reads.Reads`."""
+        """See `agent.read_shortcuts.Reads`."""
         pool = self._pool
         if self._turn is None:
             server = self._server()

@@ -21,8 +21,8 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import SAVE, Archive, ArchiveStream, SnapshotAnswer
 from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.msgpack_scanner import ValueScanner
 from pyconsul_agent.wire.netrpc import FirstByte
-from pyconsul_agent.wire.stream import ValueScanner
 
 HEAD_BYTES_MAX = 64 * 1024
 HEAD_TIMEOUT_S = 30.0

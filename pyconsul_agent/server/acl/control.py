@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.server.acl.http_client import Web
 from pyconsul_agent.server.acl.parts import AccessControl, Admit
-from pyconsul_agent.server.acl.web import Web
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 
 __all__ = ["Admit", "access_control"]
 

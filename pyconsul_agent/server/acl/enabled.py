@@ -12,11 +12,11 @@ from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.serf.consul import ACLS_OFF
 from pyconsul_agent.server.acl.guard import Guard
+from pyconsul_agent.server.acl.http_client import Web
 from pyconsul_agent.server.acl.parts import AccessControl, Family
 from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.acl.resolver import Primary, ServerTokens, StoredLinks
 from pyconsul_agent.server.acl.validators import Validators
-from pyconsul_agent.server.acl.web import Web
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.core import Core
@@ -30,7 +30,7 @@ from pyconsul_agent.server.endpoints.acl.shared import ACLParts, Place
 from pyconsul_agent.server.endpoints.acl.tokens import Tokens
 from pyconsul_agent.server.leader.acl import ACLDuties
 from pyconsul_agent.server.leader.acl_replication import ACLReplication
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.acl_requests import ACLReplicationStatus
 
 

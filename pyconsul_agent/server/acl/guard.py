@@ -1,7 +1,7 @@
 """Enforces ACLs around every RPC endpoint: permissions before it runs, filters on its reply.
 
 Checks that depend on stored rows are made by the endpoints (`server.acl.catalog`, `server.acl.txn`). The fast paths
-that skip the endpoints ask the authorizer themselves: `server.plain_reads`, `server.plain_writes` and
+that skip the endpoints ask the authorizer themselves: `server.read_shortcuts`, `server.write_shortcuts` and
 `server.catalog_rows`.
 
 The dispatcher hands each of its endpoints to a guard, and runs what it gets back. What a method asks of its callers is
@@ -23,7 +23,7 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import fields, fill, replace
 from pyconsul_agent.runtime.raft.proposals import acting_as
-from pyconsul_agent.server.seams import Endpoint, Run
+from pyconsul_agent.server.protocols import Endpoint, Run
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
@@ -40,7 +40,7 @@ _TOKENLESS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:boot
 
 
 class Guard:
-    """Enforces what methods declare. Implements `server.seams.Guarding`."""
+    """Enforces what methods declare. Implements `server.protocols.Guarding`."""
 
     def __init__(
         self,

@@ -9,7 +9,7 @@ from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.seams import AdmitLarge, Endpoint, Guarding, unguarded
+from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, Guarding, unguarded
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 
 

@@ -12,7 +12,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError, RPCError
-from pyconsul_agent.server.acl.web import Web
+from pyconsul_agent.server.acl.http_client import Web
 from pyconsul_agent.structs.acl import ACLAuthMethod
 from pyconsul_agent.structs.acl_logins import JWTConfig, KubernetesConfig, KubernetesFields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND

@@ -38,7 +38,7 @@ from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.ca.vault import VaultProvider
 from pyconsul_agent.server.ca.vault_api import VaultAPI
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.seams import HTTPCall
+from pyconsul_agent.server.protocols import HTTPCall
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime, seconds
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARequest, CARoot, trust_domain
 

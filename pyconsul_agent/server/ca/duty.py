@@ -17,7 +17,7 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.seams import HTTPCall, Remote
+from pyconsul_agent.server.protocols import HTTPCall, Remote
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration

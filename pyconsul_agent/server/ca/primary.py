@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.errors import Refused, RPCError
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN_INTERMEDIATE

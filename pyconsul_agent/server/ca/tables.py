@@ -12,7 +12,7 @@ from typing import Any
 from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -13,7 +13,7 @@ from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, for_ca
 from pyconsul_agent.errors import ConfigError, NetError, RPCError
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
-from pyconsul_agent.server.seams import HTTPCall
+from pyconsul_agent.server.protocols import HTTPCall
 
 ERROR_CHARS_MAX = 400
 FORBIDDEN = 403

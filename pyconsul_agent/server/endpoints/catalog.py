@@ -16,8 +16,8 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered, node_id_problem, propose
-from pyconsul_agent.server.seams import Proposer, Read
-from pyconsul_agent.state import catalog, gateway, node_index, splits, virtual_ip
+from pyconsul_agent.server.protocols import Proposer, Read
+from pyconsul_agent.state import catalog, gateway, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import ServiceRow, Store, service_key
 from pyconsul_agent.state.table import fold
@@ -167,7 +167,7 @@ def _check_spelling(store: Store, request: RegisterRequest) -> None:
 def blocking_checks(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
     """The checks that must go before their instance, since a server of Consul could not delete them together."""
     row = store.tables.services.get(service_key(node, service_id)) if service_id else None
-    checks = [] if row is None else splits.misspelled_checks(store.tables, row)
+    checks = [] if row is None else mixed_servers.misspelled_checks(store.tables, row)
     return checks if checks and gate.own_refusal("") else []
 
 

@@ -16,8 +16,8 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import filtered, propose
-from pyconsul_agent.server.seams import Proposer
-from pyconsul_agent.state import config_entry, service_config, splits
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state import config_entry, mixed_servers, service_config
 from pyconsul_agent.state.config_rules import checked, normalized
 from pyconsul_agent.state.intention import in_config_entries
 from pyconsul_agent.state.store import Store
@@ -106,7 +106,7 @@ class ConfigEntries(StoreFamily):
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
         if self._stored(entry) and await self._is_proven(entry):
             return True
-        if (other := splits.other_spelling(self._store.tables, entry)) and (
+        if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
             problem := self._gate.own_refusal(f"naming one service {quote(name_of(entry))} and {quote(other)}")
         ):
             raise RPCError(problem)

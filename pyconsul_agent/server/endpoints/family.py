@@ -9,7 +9,7 @@ from typing import Any, ClassVar, TypeVar
 
 from pyconsul_agent.server.acl.view import View, on_frozen_view, on_view
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.seams import Endpoint
+from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import Method
 

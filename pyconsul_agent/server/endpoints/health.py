@@ -12,7 +12,7 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import wanted_tags
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, filtered
-from pyconsul_agent.server.seams import Read
+from pyconsul_agent.server.protocols import Read
 from pyconsul_agent.state import health
 from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, has_tags, matches_meta
 from pyconsul_agent.state.merged_config import merged, merged_index

@@ -17,11 +17,11 @@ from pyconsul_agent.server.dispatch import RESTORING
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.history.keeping import Keeper
+from pyconsul_agent.server.history.lifecycle import Keeper
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
 from pyconsul_agent.server.history.selection import Selection
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import instant

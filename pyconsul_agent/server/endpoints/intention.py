@@ -16,11 +16,11 @@ from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED, UPSERT_CA
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import filtered, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state import config_entry, intention
+from pyconsul_agent.state.config_errors import several
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.intention_rules import ACTIONS, CONSUL, NAMESPACE
-from pyconsul_agent.state.problems import several
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods

@@ -11,7 +11,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Endpoint, Proposer, Read
+from pyconsul_agent.server.protocols import Endpoint, Proposer, Read
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -9,8 +9,8 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import Family, StoreFamily, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.leader.standing import Standing, health_reply, state_reply
-from pyconsul_agent.server.seams import Leadership, Membership, MemberView, Proposer
+from pyconsul_agent.server.leader.server_health import Standing, health_reply, state_reply
+from pyconsul_agent.server.protocols import Leadership, Membership, MemberView, Proposer
 from pyconsul_agent.state import system
 from pyconsul_agent.state.catalog import list_nodes
 from pyconsul_agent.state.store import Store

@@ -37,7 +37,7 @@ class Peerings(StoreFamily):
     @queries(methods.PEERING_LIST)
     def peerings(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:
         """Every peering."""
-        from pyconsul_agent.fsm.kept.peering import PEERINGS
+        from pyconsul_agent.fsm.opaque.peering import PEERINGS
 
         watch.table(OPAQUE)
         rows = PEERINGS.all(store.tables)
@@ -46,7 +46,7 @@ class Peerings(StoreFamily):
     @queries(methods.PEERING_TRUST_BUNDLES)
     def trust_bundles(self, request: ServiceSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:
         """The bundles of the peers to which a service is exported; of all peers if none is named."""
-        from pyconsul_agent.fsm.kept.peering import BUNDLES, NAME
+        from pyconsul_agent.fsm.opaque.peering import BUNDLES, NAME
         from pyconsul_agent.state.config_exports import consumers
 
         watch.table(OPAQUE)

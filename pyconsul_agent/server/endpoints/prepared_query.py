@@ -18,7 +18,7 @@ from pyconsul_agent.server.acl.view import View, on_frozen_view, view_of
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import Near, propose
-from pyconsul_agent.server.seams import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, Remote
 from pyconsul_agent.state import health, prepared_query
 from pyconsul_agent.state.kv import find_session
 from pyconsul_agent.state.store import Store, is_template, row_id, uuid_key

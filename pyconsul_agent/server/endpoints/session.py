@@ -13,7 +13,7 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.kv import find_session
 from pyconsul_agent.state.store import Store

@@ -10,7 +10,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.errors import ConsulError, RaftError, RPCError
 from pyconsul_agent.query.near import CoordinateSet, sort_near
 from pyconsul_agent.server.acl.view import view_of
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store, node_prefix
 from pyconsul_agent.structs.requests import QuerySource
 from pyconsul_agent.structs.slices import Steps

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.seams import Leadership, Membership
+from pyconsul_agent.server.protocols import Leadership, Membership
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS, STATUS_PING, STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.requests import DCSpecificRequest

@@ -23,7 +23,7 @@ from pyconsul_agent.server.endpoints.catalog import (
 from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.seams import Endpoint, Proposer
+from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.structs import methods

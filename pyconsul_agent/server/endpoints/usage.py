@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, serves
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.state.catalog import NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.catalog import ServiceName

@@ -11,7 +11,7 @@ from itertools import islice
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, StorageError, reason_of
-from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import Holdings
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
 from pyconsul_agent.server.enrollment.rows import Rows

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.machine_list import Roll
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.stages import rotation_due, secrets_digest
 from pyconsul_agent.structs import enrollment

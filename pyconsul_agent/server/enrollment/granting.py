@@ -11,11 +11,11 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S
-from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.server.enrollment.admission import REMOVED
 from pyconsul_agent.server.enrollment.rows import Rows
-from pyconsul_agent.server.seams import Remote
+from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import (
     ADMIT,
     CLIENT,

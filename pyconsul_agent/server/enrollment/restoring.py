@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of
 from pyconsul_agent.server.enrollment.rows import MACHINES, TRUST
-from pyconsul_agent.server.history.keeping import INDEXES_PER_MS
+from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import SEALED_ID
 from pyconsul_agent.structs.enrollment import Authority, Machine, Trust

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.holdings import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import Holdings
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment import stages
-from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.machine_list import Roll
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
 from pyconsul_agent.state.table import fold

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold

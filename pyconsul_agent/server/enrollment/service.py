@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
-from pyconsul_agent.runtime.enrollment.holdings import ADMIN_FILE, Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, Holdings
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
@@ -17,15 +17,15 @@ from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.server.enrollment.credentials import Issuer
 from pyconsul_agent.server.enrollment.granting import Granting
-from pyconsul_agent.server.enrollment.roll import Roll
+from pyconsul_agent.server.enrollment.machine_list import Roll
 from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
-from pyconsul_agent.server.seams import Endpoint, Remote
+from pyconsul_agent.server.protocols import Endpoint, Remote
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, SERVER, AdmitRequest
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Lifetime
-from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.telemetry.log_limits import SparingLog
 
 LOOK_S = 0.2
 LOOKS_PER_PRUNING = 25
@@ -34,7 +34,7 @@ CREDENTIALS_WARNED_S = 28 * 86400
 
 
 class EnrollmentService:
-    """Implements `server.seams.Enrolling`. `lifetime_s` is that of the certificates that this server signs.
+    """Implements `server.protocols.Enrolling`. `lifetime_s` is that of the certificates that this server signs.
 
     `before_return` may refuse a machine that comes from before a restore.
     """

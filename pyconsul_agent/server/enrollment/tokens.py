@@ -9,7 +9,7 @@ from pyconsul_agent.runtime.enrollment.grants import ADMIN, DNS, token_secret
 from pyconsul_agent.server.endpoints.acl.tokens import management_token
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.acl import BATCH_ROWS
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw
 from pyconsul_agent.state.watch import WatchSet

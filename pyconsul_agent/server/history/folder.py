@@ -2,7 +2,7 @@
 
 A segment's name says behind which index it begins, when, and its format. It ends where the next one begins, so a start
 reads only the last. Beside it lies its index. The file `prefixes` says under which prefixes the segments may hold
-values; `terms` and `floors` are those of `marks`.
+values; `terms` and `floors` are those of `metadata`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
 from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
-from pyconsul_agent.server.history.marks import Term
+from pyconsul_agent.server.history.metadata import Term
 from pyconsul_agent.server.history.rows import Keeps, Row
 
 T = TypeVar("T")

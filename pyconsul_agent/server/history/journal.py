@@ -19,7 +19,7 @@ from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES
 from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
 from pyconsul_agent.server.history.lookup import Wanted
-from pyconsul_agent.server.history.marks import UNKNOWN, KeptValues, Terms
+from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms
 from pyconsul_agent.server.history.rows import ROW_BYTES, Commit, Row, key_set, size_of, without_values
 from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Store

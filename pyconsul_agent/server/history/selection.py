@@ -13,7 +13,7 @@ from pyconsul_agent.acl.visible import reads_config_entry
 from pyconsul_agent.server.history import lookup
 from pyconsul_agent.server.history.fields import ACL_TYPES
 from pyconsul_agent.server.history.lookup import Condition, Wanted, beginning, exactly
-from pyconsul_agent.server.history.marks import KeptValues
+from pyconsul_agent.server.history.metadata import KeptValues
 from pyconsul_agent.server.history.rows import (
     ACL,
     CATALOG,

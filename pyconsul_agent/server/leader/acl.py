@@ -13,7 +13,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_NAMES, deletion_mark, management_token
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw
 from pyconsul_agent.state.system import SERVER_TOKEN, enabled_at

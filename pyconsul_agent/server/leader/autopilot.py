@@ -1,6 +1,6 @@
 """Autopilot: judges health, promotes stable newcomers, removes dead servers (docs/internals/raft.md#autopilot).
 
-The driver; how it judges is in standing.py.
+The driver; how it judges is in server_health.py.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.directory import servers_by_id
-from pyconsul_agent.server.leader.standing import (
+from pyconsul_agent.server.leader.server_health import (
     DEFAULTS,
     VOTER,
     LeaderPosition,
@@ -29,7 +29,7 @@ from pyconsul_agent.server.leader.standing import (
     promotable,
     removable,
 )
-from pyconsul_agent.server.seams import Membership
+from pyconsul_agent.server.protocols import Membership
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

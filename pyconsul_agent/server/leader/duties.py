@@ -22,7 +22,7 @@ from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.methods import Offered
-from pyconsul_agent.server.seams import Enrolling, Proposer
+from pyconsul_agent.server.protocols import Enrolling, Proposer
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

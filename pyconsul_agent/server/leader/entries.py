@@ -8,7 +8,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.config_entry import UPSERT_CAS
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.intention import in_config_entries

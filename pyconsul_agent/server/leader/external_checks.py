@@ -13,7 +13,7 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.registration import CRITICAL
 from pyconsul_agent.state.store import Store, check_key

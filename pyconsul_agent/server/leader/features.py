@@ -9,7 +9,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType

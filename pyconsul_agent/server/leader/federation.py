@@ -22,7 +22,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, Remote
 from pyconsul_agent.state import health, system
 from pyconsul_agent.state.registration import same_check
 from pyconsul_agent.state.store import INDEX_TABLE, Store, kind_index

@@ -10,7 +10,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.endpoints.config_entry import UPSERT
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.intention import in_config_entries
 from pyconsul_agent.state.intention_rules import moved_to_entries, validate_intentions
 from pyconsul_agent.state.store import Store

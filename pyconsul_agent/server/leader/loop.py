@@ -16,7 +16,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import LeadershipLost, RPCError
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.leader.reconcile import Reconciler
-from pyconsul_agent.server.seams import Measure, Proposer, unmeasured
+from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.member import Member, MemberEvent
 

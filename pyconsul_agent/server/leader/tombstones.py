@@ -10,7 +10,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.seams import Measure, Proposer, unmeasured
+from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType

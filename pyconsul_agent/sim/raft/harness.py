@@ -24,7 +24,7 @@ from pyconsul_agent.raft.types import (
     Role,
 )
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.sim.raft.judge import Judge, Machine, Node, require
+from pyconsul_agent.sim.raft.invariants import Judge, Machine, Node, require
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     Configuration,

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.agent.cloud.kubeconfig import ACCOUNT, Credentials
 from pyconsul_agent.agent.cloud.kubernetes import RETRIES_MAX, Pods, address_of
-from pyconsul_agent.app.parts import make_client
+from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env

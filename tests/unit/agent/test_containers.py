@@ -9,7 +9,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import Unrestricted
 from pyconsul_agent.agent.containers.description import services_of
 from pyconsul_agent.agent.containers.registration import Containers
-from pyconsul_agent.app.parts import make_containers
+from pyconsul_agent.app.factories import make_containers
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.docker_engine import DockerEngine
 from pyconsul_agent.errors import NetError

@@ -13,7 +13,7 @@ from pyconsul_agent.agent.containers.description import SOURCE, services_of
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
-from pyconsul_agent.app.parts import make_containers
+from pyconsul_agent.app.factories import make_containers
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.real import RealClock, RealFiles
 from pyconsul_agent.errors import NoServers

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.watches import Answer, Watches, understood
-from pyconsul_agent.app.watch_api import own_api
+from pyconsul_agent.app.in_process_http import own_api
 from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import ConfigError, NetError, NoLeader

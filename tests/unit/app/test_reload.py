@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.app.process import HANGUP, TERMINATED, _until_told
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.notices import Notices
+from pyconsul_agent.env.systemd_notify import Notices
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.telemetry.logging import parse_level

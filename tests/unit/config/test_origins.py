@@ -11,8 +11,8 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.origins import Origins, locating
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
-from pyconsul_agent.env.notices import Notices
 from pyconsul_agent.env.real import RealFiles
+from pyconsul_agent.env.systemd_notify import Notices
 from pyconsul_agent.errors import ConfigError
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.5", 24)]

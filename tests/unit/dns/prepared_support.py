@@ -1,4 +1,4 @@
-"""What test_prepared.py shares with other tests."""
+"""What test_reply_cache.py shares with other tests."""
 
 import asyncio
 import random

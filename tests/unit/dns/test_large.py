@@ -9,7 +9,7 @@ from pyconsul_agent.interfaces.dns import lookup
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import finish
 from pyconsul_agent.interfaces.dns.plan import plan
-from pyconsul_agent.interfaces.dns.prepared import prepare
+from pyconsul_agent.interfaces.dns.reply_cache import prepare
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import CheckServiceNode

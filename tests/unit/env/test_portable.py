@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyconsul_agent.env import descriptors, durable, real_questions
+from pyconsul_agent.env import descriptors, durable, real_udp_server
 from pyconsul_agent.env.interfaces import network_of
 from pyconsul_agent.env.loopback import free_place
 
@@ -55,9 +55,9 @@ def test_a_sockaddr_is_read_with_and_without_a_length_byte(address, netmask):
 
 
 def test_an_answer_leaves_from_the_address_in_the_header_where_no_other_is_told():
-    kind = (socket.IPPROTO_IP, real_questions.IP_PKTINFO)
+    kind = (socket.IPPROTO_IP, real_udp_server.IP_PKTINFO)
     address = bytes([10, 1, 2, 3])
-    assert real_questions.answer_from([(*kind, bytes(8) + address)]) == [(*kind, bytes(4) + address + bytes(4))]
+    assert real_udp_server.answer_from([(*kind, bytes(8) + address)]) == [(*kind, bytes(4) + address + bytes(4))]
 
 
 def test_the_full_fsync_is_preferred_and_its_failure_is_not_hidden(monkeypatch):

@@ -13,8 +13,8 @@ import time
 import pytest
 
 from pyconsul_agent.env.base import open_stream, peer_of, serve_streams
-from pyconsul_agent.env.failures import dial_failure, listen_failure
 from pyconsul_agent.env.interfaces import default_route_interface
+from pyconsul_agent.env.net_errors import dial_failure, listen_failure
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 from tests.support.addresses import own

@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 
 from pyconsul_agent.api.connection import from_environment
-from pyconsul_agent.env.failures import tls_reason
+from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.pem import certificates, load_pair
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.tls import Issued, Material, TLSSettings, load_contexts

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
-from pyconsul_agent.env.recent import KEPT_S, Recent
+from pyconsul_agent.env.short_lived_cache import KEPT_S, Recent
 from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
 from tests.support.loops import run_sim
 

@@ -113,7 +113,7 @@ FOLDERS: dict[str, set[str]] = {
     "api.transports": {"api"},
     "cli.commands": {"cli"},
     "cli.commands.acl": {"cli"},
-    "fsm.kept": {"fsm"},
+    "fsm.opaque": {"fsm"},
     "interfaces.dns": set(),
     "interfaces.http": {"interfaces.http.server"},
     "interfaces.http.acl": {"interfaces.http", "interfaces.http.server"},

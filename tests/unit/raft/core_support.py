@@ -5,7 +5,7 @@ import random
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import Done, Reply, Request, Role
-from pyconsul_agent.sim.raft.judge import Disk, Machine
+from pyconsul_agent.sim.raft.invariants import Disk, Machine
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,

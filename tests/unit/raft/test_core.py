@@ -13,7 +13,7 @@ from pyconsul_agent.raft.membership import next_configuration
 from pyconsul_agent.raft.quorum import quorum_size, quorum_value
 from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, Refusal, Reply, Request, Role
 from pyconsul_agent.record import replace
-from pyconsul_agent.sim.raft.judge import Disk, Machine
+from pyconsul_agent.sim.raft.invariants import Disk, Machine
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,

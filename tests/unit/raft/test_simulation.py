@@ -7,7 +7,7 @@ from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.state import State
 from pyconsul_agent.raft.types import Reply
 from pyconsul_agent.sim.raft.harness import Simulation, Weather, run_seed
-from pyconsul_agent.sim.raft.judge import InvariantBroken
+from pyconsul_agent.sim.raft.invariants import InvariantBroken
 
 
 @pytest.mark.parametrize("block", range(8))

@@ -10,10 +10,10 @@ from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
-from pyconsul_agent.wire import local_question
+from pyconsul_agent.wire import server_search
 from tests.unit.runtime.gossip_support import Recorder
 
-NONCE = bytes(local_question.NONCE_BYTES)
+NONCE = bytes(server_search.NONCE_BYTES)
 
 
 @pytest.mark.parametrize("advertised", ["10.0.0.1", "192.168.7.7"], ids=["its own", "its host's"])
@@ -36,7 +36,7 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
         await search.start()
         other = make_env(world, world.host("10.0.0.2"))
         voice = await other.net.datagrams(lambda data, from_: answers.append(data), "10.0.0.2", 0)
-        voice.send(local_question.question([b"id-a"], NONCE), GROUP)
+        voice.send(server_search.question([b"id-a"], NONCE), GROUP)
         await asyncio.sleep(1)
         voice.close()
         await search.stop()
@@ -44,7 +44,7 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
 
     with World(seed=4) as world:
         world.run(scenario(world))
-    assert [local_question.answered(data, [b"id-a"], NONCE) for data in answers] == [(advertised, 8301)]
+    assert [server_search.answered(data, [b"id-a"], NONCE) for data in answers] == [(advertised, 8301)]
 
 
 def test_an_agent_that_stops_before_it_has_started_leaves_its_list_of_servers_alone():

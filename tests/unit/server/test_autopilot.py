@@ -12,7 +12,7 @@ from pyconsul_agent.interfaces.http.operator import health_json, state_json
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.leader import autopilot
 from pyconsul_agent.server.leader.autopilot import Autopilot
-from pyconsul_agent.server.leader.standing import (
+from pyconsul_agent.server.leader.server_health import (
     DEFAULTS,
     LeaderPosition,
     Moment,

@@ -13,7 +13,7 @@ from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator
 from pyconsul_agent.server.endpoints.txn import Txn
-from pyconsul_agent.server.seams import unguarded
+from pyconsul_agent.server.protocols import unguarded
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.kv import DirEntry

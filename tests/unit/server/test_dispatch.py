@@ -11,7 +11,7 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.forward import Forwarder, LeaderNotTracked
-from pyconsul_agent.server.seams import Endpoint, unguarded
+from pyconsul_agent.server.protocols import Endpoint, unguarded
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import (
     KVS_APPLY,

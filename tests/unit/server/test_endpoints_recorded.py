@@ -30,9 +30,9 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.shared import Near
 from pyconsul_agent.server.endpoints.status import Status
 from pyconsul_agent.server.endpoints.txn import Txn
+from pyconsul_agent.server.leader.server_health import DEFAULTS, LeaderPosition, Moment, judge
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.leader.standing import DEFAULTS, LeaderPosition, Moment, judge
-from pyconsul_agent.server.seams import unguarded
+from pyconsul_agent.server.protocols import unguarded
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import GoTime

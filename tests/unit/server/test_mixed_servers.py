@@ -13,7 +13,7 @@ from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.entries import establish_entries
-from pyconsul_agent.state import splits
+from pyconsul_agent.state import mixed_servers
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -150,18 +150,21 @@ async def test_an_entry_whose_service_is_spelled_otherwise_is_refused_beside_con
     with pytest.raises(RPCError, match='naming one service "web" and "Web" is not supported by server c'):
         await mixed.write(resolver)
     assert await ours.write(resolver)
-    assert (mixed.store.splits, ours.store.splits) == ({}, {splits.MISSPELLED_ENTRY: 102})
+    assert (mixed.store.splits, ours.store.splits) == ({}, {mixed_servers.MISSPELLED_ENTRY: 102})
 
 
 SET = {"KV": {"Verb": "set", "DirEnt": {"Key": "k"}}}
 WEB = {"ID": "Web", "Service": "Web", "Port": 80}
 SPLITS = {
-    splits.MISSPELLED_CHECK: (CommandType.DEREGISTER, {"Node": "n", "ServiceID": "web"}),
-    splits.MISSPELLED_NODE: (CommandType.REGISTER, {"Node": "n", "Check": {"Node": "N", "CheckID": "d"}}),
-    splits.RESPELLED_NODE: (CommandType.REGISTER, {"Node": "N"}),
-    splits.UNSEEN_CHANGE: (CommandType.REGISTER, {"Node": "n", "Service": {**WEB, "SocketPath": "/s"}}),
-    splits.VAGUE_DELETION: (CommandType.TXN, {"Ops": [SET, {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}]}),
-    splits.OVERLOOKED_CAS: (
+    mixed_servers.MISSPELLED_CHECK: (CommandType.DEREGISTER, {"Node": "n", "ServiceID": "web"}),
+    mixed_servers.MISSPELLED_NODE: (CommandType.REGISTER, {"Node": "n", "Check": {"Node": "N", "CheckID": "d"}}),
+    mixed_servers.RESPELLED_NODE: (CommandType.REGISTER, {"Node": "N"}),
+    mixed_servers.UNSEEN_CHANGE: (CommandType.REGISTER, {"Node": "n", "Service": {**WEB, "SocketPath": "/s"}}),
+    mixed_servers.VAGUE_DELETION: (
+        CommandType.TXN,
+        {"Ops": [SET, {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}]},
+    ),
+    mixed_servers.OVERLOOKED_CAS: (
         CommandType.TXN,
         {"Ops": [SET, {"Check": {"Verb": "cas", "Check": {"Node": "absent", "CheckID": "c"}}}]},
     ),

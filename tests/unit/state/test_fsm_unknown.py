@@ -6,7 +6,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.divergence import risks
 from pyconsul_agent.server.later_requests import decode_call
-from pyconsul_agent.state import intention, losses
+from pyconsul_agent.state import dropped_data, intention
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.intention import enforced
@@ -40,7 +40,7 @@ def test_a_lost_field_or_command_is_named_once_and_again_after_a_restart():
     for _ in range(2):
         state.register("web", **EXTENDED)
         state.apply(35, "")
-    assert losses.findings(state.store) == [
+    assert dropped_data.findings(state.store) == [
         "not applied since index 104: commands of type 35 (peering write)",
         "not applied since index 103: field Upstream.DestinationPort",
     ]
@@ -50,7 +50,7 @@ def test_a_lost_field_or_command_is_named_once_and_again_after_a_restart():
 
 def test_notes_of_what_a_snapshot_loses_are_bounded():
     state = Follower(snapshot=stream((0, {"Node": "n", **{f"F{number}\n" * 50: 1 for number in range(200)}})))
-    assert len(state.warnings) == losses.NOTES_MAX
+    assert len(state.warnings) == dropped_data.NOTES_MAX
     assert all(len(line) < 200 and line.isprintable() for line in state.warnings)
 
 
@@ -79,7 +79,7 @@ def test_an_entry_of_an_unknown_kind_follows_its_writes_into_snapshots():
     ]
     assert "config entries of kind udp-route" in state.warnings[0]
     state.entry("udp-route", "r", "delete")
-    assert entries(state) == losses.findings(state.store) == []
+    assert entries(state) == dropped_data.findings(state.store) == []
 
 
 @pytest.mark.parametrize("op", ["upsert", "delete"])
@@ -91,7 +91,7 @@ def test_an_entry_with_an_unknown_field_is_kept_whole_until_it_is_replaced(kind,
     assert [row.mode for row in state.store.tables.config_entries.scan()] == ["direct"]
     assert [each[b"NewMode"] for each in entries(state)] == [b"strict"]
     state.entry(kind, name, op, Hash=7)
-    assert losses.findings(state.store) == []
+    assert dropped_data.findings(state.store) == []
 
 
 JWT = {"JWT": {"Providers": [{"Name": "p"}]}}
@@ -124,7 +124,7 @@ def test_an_intention_that_cannot_be_checked_allows_nothing_and_stays_whole_when
     assert body[b"Permissions"][0][b"HTTP"][b"Body"] == b"x"
     assert token[b"Permissions"][0][b"JWT"][b"Providers"][0][b"Name"] == b"p"
     assert all(name.encode() in kept for name in more)
-    assert "stored, without effect here: field SourceIntention.Network" in losses.findings(restored.store)
+    assert "stored, without effect here: field SourceIntention.Network" in dropped_data.findings(restored.store)
 
 
 @pytest.mark.parametrize(

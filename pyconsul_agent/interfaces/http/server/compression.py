@@ -7,7 +7,7 @@ import struct
 import zlib
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env.recent import Recent
+from pyconsul_agent.env.short_lived_cache import Recent
 
 GZIP_BYTES_MIN = 1400
 """A shorter body fits into one packet as it is."""

@@ -1,11 +1,11 @@
-"""HTTP requests that are forwarded as plain reads (`agent.plain_reads`), and their answers."""
+"""HTTP requests that are forwarded as plain reads (`agent.read_shortcuts`), and their answers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from pyconsul_agent.agent.plain_reads import NotPlain, PlainRead, Reads
+from pyconsul_agent.agent.read_shortcuts import NotPlain, PlainRead, Reads
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Response
@@ -13,7 +13,7 @@ from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pi
 from pyconsul_agent.interfaces.http.server.rendering import rendered
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.wire.plain_reads import KeptReply
+from pyconsul_agent.wire.read_shortcuts import KeptReply
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 Done = Callable[[bytes | Head], None]
@@ -29,7 +29,7 @@ class LastAnswer(bytes):
 
 
 class ForwardedReads:
-    """`handlers` are those of GET by their routes' patterns, with `agent.plain_reads.SUSPENDING` as their caller."""
+    """`handlers` are those of GET by their routes' patterns, with `agent.read_shortcuts.SUSPENDING` as their caller."""
 
     def __init__(
         self,

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from pyconsul_agent.env.base import Clock, peer_of
-from pyconsul_agent.env.failures import tls_reason
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.net_errors import tls_reason
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import UNRECOGNIZED_NAME, NotTLS, TLSLayer
-from pyconsul_agent.telemetry.sparing import SparingLog
+from pyconsul_agent.telemetry.log_limits import SparingLog
 
 PLAIN_HTTP = (
     b"HTTP/1.0 400 Bad Request\r\n\r\n"

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 
 from pyconsul_agent import patterns
-from pyconsul_agent.agent.plain_reads import PlainRead
+from pyconsul_agent.agent.read_shortcuts import PlainRead
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Target
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, seconds
-from pyconsul_agent.wire.plain_reads import KeptReply
+from pyconsul_agent.wire.read_shortcuts import KeptReply
 
 STREAMED_BYTES_MAX = 1 << 34
 """Of a body that its handler takes as it arrives; snapshots go to the disk, which bounds them further."""

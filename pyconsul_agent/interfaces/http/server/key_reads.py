@@ -1,4 +1,4 @@
-"""`GET /v1/kv/KEY` as a plain read (`agent.plain_reads`): from the request's bytes to those of the answer.
+"""`GET /v1/kv/KEY` as a plain read (`agent.read_shortcuts`): from the request's bytes to those of the answer.
 
 Programs read more keys than could be cached, but in few *forms*: what follows the key (parameters and headers). For
 each form the real handler is run on a sample; that gives the call and the heads of the answers as templates, and shows
@@ -12,7 +12,7 @@ from binascii import b2a_base64
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.agent.plain_reads import Reads
+from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
@@ -27,7 +27,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import IndexedDirEntries
 from pyconsul_agent.wire.go import gojson
-from pyconsul_agent.wire.plain_reads import decode_key_reply, key_call, split_key_call
+from pyconsul_agent.wire.read_shortcuts import decode_key_reply, key_call, split_key_call
 
 ROUTE = "/v1/kv/"
 ENTRIES_MAX = 512

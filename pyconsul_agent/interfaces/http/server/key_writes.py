@@ -1,4 +1,4 @@
-"""`PUT /v1/kv/KEY` as a plain write (`agent.plain_writes`): from the request's bytes to those of the command.
+"""`PUT /v1/kv/KEY` as a plain write (`agent.write_shortcuts`): from the request's bytes to those of the command.
 
 As in `key_reads`, requests come in few *forms*: what stands between key and value (parameters and headers, with the
 length). For each form that `RequestCache` can parse, the real handler is run once with a caller that does nothing; that
@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.plain_writes import Writes
+from pyconsul_agent.agent.write_shortcuts import Writes
 from pyconsul_agent.interfaces.http.server.head import Head, taken_whole
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -22,7 +22,7 @@ from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.wire.plain_writes import around_set, set_command
+from pyconsul_agent.wire.write_shortcuts import around_set, set_command
 
 ROUTE = "/v1/kv/"
 FORMS_MAX = 512

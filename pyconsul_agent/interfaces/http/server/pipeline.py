@@ -17,7 +17,7 @@ from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.large_requests import is_large_json
 from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.agent.plain_reads import Reads
+from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import (
     ConsulError,

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequenc
 from typing import Any
 
 from pyconsul_agent.env.pacing import Pacer
-from pyconsul_agent.env.recent import Recent
+from pyconsul_agent.env.short_lived_cache import Recent
 from pyconsul_agent.structs.slices import LARGE
 from pyconsul_agent.wire.go import gojson
 

@@ -1,6 +1,6 @@
 """The one hook for the fast paths of HTTP, which answer requests without running their handler.
 
-Each gives the answer of the general path (`agent.plain_reads`, `agent.plain_writes`) and leaves to it whatever it
+Each gives the answer of the general path (`agent.read_shortcuts`, `agent.write_shortcuts`) and leaves to it whatever it
 cannot do exactly. `PYCONSUL_SHORTCUTS=0` switches them off (docs/internals/decisions/0016-plain-reads.md).
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from pyconsul_agent.agent.plain_reads import Reads
+from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.forwarded import Done, ForwardedReads
 from pyconsul_agent.interfaces.http.server.head import Head

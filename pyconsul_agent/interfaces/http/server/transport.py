@@ -12,7 +12,7 @@ from wsgiref.handlers import format_date_time
 from pyconsul_agent.env.base import Clock, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.shares import Shares
+from pyconsul_agent.env.peer_quotas import Shares
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import Compressor, OffLoop
@@ -25,7 +25,7 @@ from pyconsul_agent.interfaces.http.server.rendering import STOPPING
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
-from pyconsul_agent.telemetry.sparing import LimitLog
+from pyconsul_agent.telemetry.log_limits import LimitLog
 
 UNIX = "unix://"
 UNIX_MODE = 0o600

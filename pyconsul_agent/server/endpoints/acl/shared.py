@@ -11,7 +11,7 @@ from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily
-from pyconsul_agent.server.seams import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, Remote
 from pyconsul_agent.state.store import Store, row_id
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLRolePolicyLink, ACLTokenPolicyLink, ACLTokenRoleLink

@@ -1,0 +1,163 @@
+"""Leaf certificates of services: one for each datacenter, token, service and set of DNS names, in memory only.
+
+The key is made here and only a CSR travels. As in Consul, a leaf is renewed while somebody asks for it: between 60 and
+90 % of its life, and when the root has changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError, Refused, RPCError, SigningRateLimited
+from pyconsul_agent.record import MutableRecord, field, replace
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
+from pyconsul_agent.structs.connect_ca import NOT_INITIALIZED, CASignRequest, IndexedCARoots, IssuedCert
+from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
+from pyconsul_agent.structs.requests import WAIT_MAX, DCSpecificRequest
+from pyconsul_agent.telemetry.log_limits import OnceLog
+from pyconsul_agent.wire.spiffe import Identity
+
+LEAVES_MAX = 4096
+"""Beyond it the one that was asked for longest ago goes."""
+RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
+SPREAD_S = 30.0
+"""Renewals after a rotation, or after a failure, are spread over so long."""
+RETRY_S = 1.0
+RATE_ATTEMPTS_MAX = 10
+WAIT_MIN_S = 0.001
+ROOTS_WAIT_S = 30.0
+"""A step of the wall clock, or an entry that had to go for others, is noticed after it."""
+
+_Key = tuple[str, str, str, tuple[str, ...]]
+
+
+class _Entry(MutableRecord):
+    """`renew_at` is in seconds since 1970; `roots_index` is of the roots that the leaf was last compared with."""
+
+    dns_names: tuple[str, ...] = ()
+    leaf: IssuedCert | None = None
+    signed_by: str = ""
+    root_id: str = ""
+    roots_index: int = 0
+    renew_at: float = 0.0
+    fetched_at: float = 0.0
+    outdated: bool = False
+    """Whether another root is active, and no renewal has been tried since."""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    renewals: Notifier = field(default_factory=Notifier)
+
+
+class Leaves:
+    """Has no task of its own: those who ask do the work."""
+
+    def __init__(self, caller: Caller, cache: Cache, clock: Clock, draw: random.Random, log: Log) -> None:
+        self._caller = caller
+        self._cache = cache
+        self._clock = clock
+        self._draw = draw
+        self._failures = OnceLog(clock.monotonic, log.warn, "Cannot renew a leaf certificate")
+        self._pacer = Pacer()
+        self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
+
+    async def get(self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()) -> Cached[IssuedCert]:
+        """The leaf with its key; with the leaf's own index, once there is another. Raises ConsulError."""
+        deadline = self._clock.monotonic() + seconds(asked.max_query_time or WAIT_MAX)
+        for_roots = DCSpecificRequest(datacenter=asked.datacenter)
+        key = (asked.datacenter, asked.token, service, dns_names)
+        known = self._entry(key).leaf
+        while True:
+            entry = self._entry(key)
+            async with entry.lock:
+                roots = (await self._cache.get(CA_ROOTS, for_roots)).value
+                leaf = await self._current(entry, service, asked, roots)
+                seen = entry.renewals.version
+            left_s = deadline - self._clock.monotonic()
+            if leaf.modify_index != asked.min_query_index or left_s <= 0:
+                # As in Consul, only a blocking query that did not have to wait counts as a hit.
+                hit = leaf is known and asked.min_query_index not in (0, leaf.modify_index)
+                return Cached(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
+            wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
+            for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
+            await together(self._wait(for_news), entry.renewals.after(seen))  # another caller may renew it first
+
+    def _entry(self, key: _Key) -> _Entry:
+        return self._entries.use(key) or self._entries.put(key, _Entry(key[3]))
+
+    async def _wait(self, for_roots: DCSpecificRequest) -> None:
+        try:
+            await self._cache.get(CA_ROOTS, for_roots)
+        except ConsulError:  # the cache has logged it, and the leaf is good without servers
+            await sleep(min(RETRY_S, seconds(for_roots.max_query_time)))
+
+    async def _current(
+        self, entry: _Entry, service: str, asked: DCSpecificRequest, roots: IndexedCARoots
+    ) -> IssuedCert:
+        """The entry's leaf, renewed if that is due. One that is still valid stands in when servers cannot sign."""
+        active = next((root for root in roots.roots or () if root.active), None)
+        if active is None:
+            raise RPCError(NOT_INITIALIZED)
+        if entry.roots_index != roots.index and entry.signed_by != active.signing_key_id:
+            entry.outdated = True
+            is_trusted = any(root.id == entry.root_id for root in roots.roots or ())  # else every peer refuses it
+            spread_s = SPREAD_S if is_trusted else RETRY_S
+            entry.renew_at = min(entry.renew_at, self._now() + self._draw.uniform(0, spread_s))
+        entry.roots_index = roots.index
+        old = entry.leaf
+        if old is not None and self._now() < entry.renew_at and (asked.min_query_index or not entry.outdated):
+            return old
+        entry.outdated, entry.root_id = False, active.id
+        try:
+            return await self._renew(entry, Identity(roots.trust_domain, asked.datacenter, service), asked.token)
+        except ConsulError as error:
+            if old is None or isinstance(error, Refused) or old.valid_before.unix_seconds <= self._now():
+                entry.leaf = None
+                raise
+            self._failures.say((service, str(error)), service=service, error=str(error))
+            entry.renew_at = min(self._now() + self._draw.uniform(RETRY_S, SPREAD_S), old.valid_before.unix_seconds)
+            return old
+
+    async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
+        from pyconsul_agent.env import issuing
+
+        await self._pacer.turn()
+        key = issuing.make_key()
+        try:
+            csr = issuing.signing_request(key, identity.uri, issuing.host_names(entry.dns_names))
+        except ValueError as error:
+            raise RPCError(f"invalid host name for a certificate: {error}") from None
+        request = CASignRequest(datacenter=identity.datacenter, token=token, csr=csr)
+        leaf = await self._signed(request, attempts=RATE_ATTEMPTS_MAX if entry.leaf is None else 1)
+        try:
+            entry.signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
+        except ValueError as error:
+            raise RPCError(f"invalid answer of the CA: {error}") from None
+        begin, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
+        due = begin + (end - begin) * self._draw.uniform(RENEW_FROM, RENEW_UNTIL)
+        entry.renew_at = max(due, self._now() + SPREAD_S)  # a clock that is far ahead must not renew without pause
+        entry.fetched_at = self._clock.monotonic()
+        entry.leaf = replace(leaf, private_key_pem=issuing.key_pem(key))
+        entry.renewals.notify()
+        return entry.leaf
+
+    async def _signed(self, request: CASignRequest, attempts: int) -> IssuedCert:
+        for _ in range(attempts - 1):
+            try:
+                return await self._caller.call(CONNECT_CA_SIGN, request)
+            except RPCError as error:
+                if not isinstance(error, SigningRateLimited):
+                    raise
+            await sleep(self._draw.uniform(0, 2 * RETRY_S))
+        return await self._caller.call(CONNECT_CA_SIGN, request)
+
+    def _now(self) -> float:
+        return self._clock.wall_ns() / NANOSECONDS_PER_SECOND

@@ -1,0 +1,449 @@
+"""Factories for the parts of an agent, each made of the options and the few other parts that it needs.
+
+Nothing here starts anything.
+
+`compose` says in which order they are made, started and stopped.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Protocol
+from wsgiref.handlers import format_date_time
+
+from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.agent.antientropy import AntiEntropy
+from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.cache_table import CacheLimits
+from pyconsul_agent.agent.central_config import CentralConfig
+from pyconsul_agent.agent.checks.docker import Docker
+from pyconsul_agent.agent.checks.runners import Tools
+from pyconsul_agent.agent.delegate import Delegate
+from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.outgoing.client import Client
+from pyconsul_agent.agent.outgoing.providers import Providers
+from pyconsul_agent.agent.persist import Persistence
+from pyconsul_agent.agent.registry import CheckSettings, Registry
+from pyconsul_agent.agent.token_file import TokenFile, kept_tokens, recovery_token
+from pyconsul_agent.app.debug_config import debug_config
+from pyconsul_agent.app.metrics import Metrics
+from pyconsul_agent.app.settings import (
+    client_config,
+    dns_config,
+    http_rules,
+    http_timeouts,
+    node_info,
+    own_secrets,
+    server_config,
+    servers_among,
+    wanted_certificate,
+)
+from pyconsul_agent.client.node import ClientNode
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.shortcuts import has_shortcuts
+from pyconsul_agent.env.tls import AgentTLS, Issued
+from pyconsul_agent.interfaces.dns.server import DNSServer
+from pyconsul_agent.interfaces.http.agent import Identity
+from pyconsul_agent.interfaces.http.connect_ca import LeafSource
+from pyconsul_agent.interfaces.http.non_api_paths import Outside
+from pyconsul_agent.interfaces.http.profiles import Profiles
+from pyconsul_agent.interfaces.http.server.gate import Gate
+from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
+from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
+from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
+from pyconsul_agent.interfaces.http.server.transport import HTTPServer
+from pyconsul_agent.interfaces.http.ui_files import UIFiles
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.gossip.listeners import Listeners
+from pyconsul_agent.runtime.refusals import Refusals
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.version import VersionGate
+
+if TYPE_CHECKING:  # only the agents that have these parts import them
+    from pyconsul_agent.agent.checks.external import ExternalChecks
+    from pyconsul_agent.agent.containers.registration import Containers
+    from pyconsul_agent.agent.remote_exec import RemoteExec
+    from pyconsul_agent.client.auto_encrypt import AutoEncrypt
+    from pyconsul_agent.interfaces.ipc.handlers import IPCActions
+    from pyconsul_agent.interfaces.ipc.server import IPCServer
+    from pyconsul_agent.runtime.raft.storage import RaftStorage
+    from pyconsul_agent.server.node import MakeEnrolling, ServerNode
+    from pyconsul_agent.swim.keyring import Keyring
+
+    StorageFactory = Callable[[Options], RaftStorage]
+    Node = ServerNode | ClientNode
+
+
+class Enrollment(Protocol):
+    """What the cluster side needs of `app.enrollment.Enrollment`."""
+
+    is_founding: bool
+
+    @property
+    def keyring(self) -> Keyring: ...
+
+    @property
+    def service(self) -> MakeEnrolling: ...
+
+
+def make_node(
+    options: Options,
+    env: Env,
+    storage: StorageFactory,
+    listeners: Listeners,
+    metrics: Metrics,
+    log: Log,
+    tls: AgentTLS,
+    tokens: OwnTokens,
+    *,
+    node_id: str,
+    fatal: Callable[[BaseException], None],
+    enrollment: Enrollment | None = None,
+) -> Node:
+    """The cluster side: a server or a client. `fatal` is told why a server cannot go on."""
+    if options.server:
+        from pyconsul_agent.server.node import ServerNode
+
+        providers = Providers(lambda trust: make_client(env, trust))
+        config = server_config(options, node_id)
+        if enrollment is not None:
+            config = replace(config, keyring=enrollment.keyring, keyring_dir="", bootstrap=enrollment.is_founding)
+        return ServerNode(
+            config,
+            env,
+            storage(options),
+            log.named("server"),
+            listeners,
+            fatal=fatal,
+            meters=metrics.parts,
+            tls=tls,
+            tokens=tokens,
+            web=providers,
+            http=providers.request,
+            enrolling=None if enrollment is None else enrollment.service,
+        )
+    of_client = client_config(options, node_id)
+    return ClientNode(
+        of_client if enrollment is None else replace(of_client, keyring=enrollment.keyring, keyring_dir=""),
+        env,
+        log.named("client"),
+        listeners,
+        meters=metrics.parts,
+        tls=tls,
+        tokens=tokens,
+    )
+
+
+def make_auto_encrypt(
+    options: Options,
+    env: Env,
+    tls: AgentTLS,
+    take: Callable[[Issued], None],
+    tokens: OwnTokens,
+    node: Delegate,
+    log: Log,
+    find: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
+) -> AutoEncrypt:
+    """What gets a certificate from the servers."""
+    from pyconsul_agent.client.auto_encrypt import AutoEncrypt
+
+    dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
+    wanted, named = wanted_certificate(options), log.named("auto_config")
+    return AutoEncrypt(
+        wanted, dialer, env.resolver, env.clock, env.random, named, take, lambda: tokens.agent, node.lan_members, find
+    )
+
+
+def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
+    """The agent's own tokens, with those that were set over HTTP if they are to be kept. Raises ConfigError."""
+    keeps = options.acl.enabled and options.acl.enable_token_persistence
+    tokens = OwnTokens(own_secrets(options), kept_tokens(env.files, options.data_dir) if keeps else {})
+    if options.acl.enabled and options.data_dir:
+        try:
+            tokens.generated_recovery = recovery_token(env.files, options.data_dir, env.uuid)
+        except OSError as error:
+            log.warn("there is no recovery.token: troubleshoot needs another token", error=str(error))
+    return tokens
+
+
+def make_token_file(options: Options, env: Env, tokens: OwnTokens) -> TokenFile:
+    """What changes them over HTTP."""
+    return TokenFile(tokens, env.files, env.blocking, options.data_dir, keeps=options.acl.enable_token_persistence)
+
+
+def make_local_state(options: Options, node_id: str, tokens: OwnTokens, changed: Callable[[], None]) -> LocalState:
+    """What this node wants the catalog to say; `changed` is called when that changes."""
+    return LocalState(
+        node_info(options, node_id),
+        changed=changed,
+        discard_output=options.discard_check_output,
+        tokens=tokens,
+    )
+
+
+def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens, log: Log) -> AntiEntropy:
+    """What brings the catalog in line with the local state."""
+    return AntiEntropy(
+        state,
+        node,
+        log,
+        env.random,
+        cluster_size=lambda: len(node.lan_members()),
+        agent_token=lambda: tokens.agent,
+    )
+
+
+def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, log: Log) -> RemoteExec:
+    """What runs the jobs of `consul exec`."""
+    from pyconsul_agent.agent.remote_exec import TEMPORARY_FOLDER, RemoteExec
+
+    return RemoteExec(
+        node,
+        env.process,
+        env.files,
+        log,
+        node=options.node_name,
+        datacenter=options.datacenter,
+        token=lambda: tokens.agent,
+        temporary=lambda: f"{env.environ.get('TMPDIR') or TEMPORARY_FOLDER}/pyconsul-rexec-{env.uuid()}",
+    )
+
+
+def make_client(env: Env, tls: AgentTLS) -> Client:
+    """What asks over HTTP for checks and watches."""
+    return Client(env.user_net, env.user_resolver, env.blocking, env.environ, tls)
+
+
+def make_registry(
+    options: Options,
+    env: Env,
+    state: LocalState,
+    sync: AntiEntropy,
+    node: Node,
+    client: Client,
+    tls: AgentTLS,
+    log: Log,
+) -> Registry:
+    """Services and checks of this node, with their files and runners."""
+    return Registry(
+        state,
+        Persistence(env.files, options.data_dir, env.blocking.worker("agent files"), log),
+        CheckSettings(
+            scripts_remote=options.enable_script_checks,
+            scripts_local=options.enable_local_script_checks,
+            update_interval_s=options.check_update_interval,
+            output_bytes_max=options.check_output_max_size,
+            shows_timing=options.presented.service_check_timing,
+        ),
+        _check_tools(env, node, client, tls),
+        log,
+        sidecar_ports=(options.ports.sidecar_min_port, options.ports.sidecar_max_port),
+        expose_ports=(options.ports.expose_min_port, options.ports.expose_max_port),
+        synced=sync.synced,
+        central=CentralConfig(state, node, log, options.presented) if options.enable_central_service_config else None,
+    )
+
+
+def _check_tools(env: Env, node: Node, client: Client, tls: AgentTLS) -> Tools:
+    docker = Docker(client, env.environ.get("DOCKER_HOST", ""))
+    return Tools(
+        env.clock, env.random, env.user_net, tls, env.process, env.user_resolver, env.blocking, client, docker, node
+    )
+
+
+def make_external_checks(
+    options: Options, env: Env, node: Node, client: Client, tls: AgentTLS, tokens: OwnTokens, log: Log
+) -> ExternalChecks | None:
+    """What runs the checks of nodes without an agent, None where that is not asked for."""
+    if not options.external_checks.enabled:
+        return None
+    from pyconsul_agent.agent.checks.external import ExternalChecks, ExternalSettings
+
+    settings = ExternalSettings(
+        datacenter=options.datacenter,
+        node=options.node_name,
+        session_ttl_min_s=options.session_ttl_min,
+        update_interval_s=options.check_update_interval,
+        output_bytes_max=options.check_output_max_size,
+        discards_output=options.discard_check_output,
+        success_before_passing=options.external_checks.success_before_passing,
+        failures_before_critical=options.external_checks.failures_before_critical,
+    )
+    return ExternalChecks(
+        _check_tools(env, node, client, tls),
+        settings,
+        VersionGate(options.presented, lambda: servers_among(node.lan_members())),
+        lambda: options.external_checks.token or tokens.agent,
+        log.named("external_checks"),
+    )
+
+
+def make_containers(
+    options: Options, env: Env, registry: Registry, tokens: OwnTokens, resolver: TokenResolver, log: Log
+) -> Containers | None:
+    """Who registers the containers of this host, None where that is not asked for."""
+    if not options.register_containers:
+        return None
+    from pyconsul_agent.agent.containers.registration import Containers, Judge
+    from pyconsul_agent.env.docker_engine import DockerEngine
+    from pyconsul_agent.interfaces.http.agent_rights import require_registration
+
+    async def judge_of(secret: str) -> Judge:
+        who = await resolver.resolve(registry.state.secret_of(secret, from_config=False))
+        return lambda service, checks: require_registration(who.authorizer, registry.state, service, checks)
+
+    return Containers(
+        DockerEngine(env.environ.get("DOCKER_HOST", "")),
+        registry,
+        log.named("containers"),
+        "internal" if options.register_containers == "internal" else "published",
+        node=options.node_name,
+        address=options.resolved.advertise,
+        token=lambda: tokens.registration,
+        judge_of=judge_of if options.acl.enabled else None,
+    )
+
+
+def make_leaves(env: Env, node: Node, cache: Cache, log: Log) -> LeafSource:
+    """Leaf certificates of services. Their code is loaded when the first one is asked for."""
+
+    @functools.cache
+    def source() -> LeafSource:
+        from pyconsul_agent.agent.leaf_certificates import Leaves
+
+        return Leaves(node, cache, env.clock, env.random, log.named("connect")).get
+
+    return lambda service, asked, dns_names=(): source()(service, asked, dns_names)
+
+
+def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
+    """The cache of `?cached` and `dns_config.use_cache`."""
+    return Cache(
+        node,
+        env.clock,
+        env.random,
+        log.named("cache"),
+        CacheLimits(options.cache.entry_fetch_rate, options.cache.entry_fetch_max_burst),
+        subscriber=node if options.use_streaming_backend and isinstance(node, ClientNode) else None,
+        tokens=node.tokens if options.acl.enabled else None,
+    )
+
+
+def make_refusals(env: Env, metrics: Metrics, log: Log) -> Refusals:
+    """What counts and logs the requests that this agent itself refuses."""
+    return Refusals(log.named("acl"), metrics.parts.refused, env.clock)
+
+
+def make_pipeline(
+    options: Options,
+    env: Env,
+    node: Node,
+    routes: list[Route],
+    outside: Outside,
+    gate: Gate | None,
+    metrics: Metrics,
+    log: Log,
+) -> Pipeline:
+    """The rules of HTTP around the routes."""
+    return Pipeline(
+        RouteTable(routes),
+        http_rules(options),
+        log.named("http"),
+        fallback=outside,
+        gate=gate,
+        observe=metrics.http,
+        cache_hits=metrics.http.cache_hits,
+        now=env.clock.monotonic,
+        stamp=node.stamp,
+        reads=node.reads,
+    )
+
+
+def make_ui(options: Options, env: Env) -> UIFiles | None:
+    """The web interface, None where it is off."""
+    wanted = options.ui_config
+    if not wanted.enabled and not wanted.dir:
+        return None
+    since = "" if options.presented.undated_ui else format_date_time(env.clock.wall_ns() // 1_000_000_000)
+    settings: dict[str, object] = {"dashboards": dict(wanted.dashboard_url_templates)}
+    if options.enrolled is not None:
+        settings["isEnrolled"] = True
+    return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
+
+
+def make_outside(options: Options, env: Env, gate: Gate | None) -> Outside:
+    """What HTTP offers beside the API: the web interface and profiles, where they are on."""
+    profiles = Profiles() if options.enable_debug or gate is not None else None
+    return Outside(make_ui(options, env), profiles, gate, later_errors=options.presented.later_errors)
+
+
+def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: ShortcutParts | None, log: Log) -> HTTPServer:
+    """The HTTP interface."""
+    return HTTPServer(
+        env.user_net,
+        env.clock,
+        pipeline,
+        log.named("http"),
+        connections_per_client=options.limits.http_max_conns_per_client,
+        head_bytes_max=options.http_config.max_header_bytes,
+        handshake_timeout_s=options.limits.https_handshake_timeout,
+        timeouts=http_timeouts(options),
+        shortcuts=shortcuts,
+        worker=env.blocking.worker("compression"),
+    )
+
+
+def make_dns(
+    options: Options, env: Env, node: Node, cache: Cache, tokens: OwnTokens, metrics: Metrics, log: Log
+) -> DNSServer:
+    """The DNS interface. Raises ConfigError for a recursor that is no address."""
+    return DNSServer(
+        env.user_net,
+        node.unheld,
+        dns_config(options, tokens),
+        env.clock,
+        env.random,
+        log.named("dns"),
+        token_bytes=env.token_bytes,
+        local=None if isinstance(node, ClientNode) else node,
+        cache=cache,
+        meter=metrics.parts.dns,
+        reads=node.reads if has_shortcuts(env.environ) else None,
+        rows=None if isinstance(node, ClientNode) else node.rows,
+    )
+
+
+def make_ipc(
+    options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, refused: Refusals, log: Log
+) -> IPCServer:
+    """The RPC of 0.5 to 0.7."""
+    from pyconsul_agent.interfaces.ipc.gate import CommandGate
+    from pyconsul_agent.interfaces.ipc.handlers import Handlers
+    from pyconsul_agent.interfaces.ipc.server import IPCServer
+
+    return IPCServer(
+        env.user_net,
+        Handlers(node, actions, datacenter=options.datacenter),
+        actions,
+        log.named("rpc"),
+        gate=CommandGate(node.tokens, tokens, refused, node=options.node_name) if options.acl.enabled else None,
+    )
+
+
+def make_identity(options: Options, node_id: str, state: LocalState) -> Identity:
+    """Who this agent is, for `/v1/agent/self`."""
+    return Identity(
+        options.node_name,
+        node_id,
+        options.datacenter,
+        options.server,
+        state.node.meta,
+        debug_config(options, node_id),
+        grpc_port=options.ports.grpc,
+        grpc_tls_port=options.ports.grpc_tls,
+        primary_datacenter=options.primary_datacenter,
+    )

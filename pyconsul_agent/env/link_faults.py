@@ -1,0 +1,293 @@
+"""Fault injection on real sockets: links between parties of one event loop can be cut, slowed, or lose datagrams.
+
+A cut link is silent, as a real partition is: dials time out, datagrams vanish, and what is written to a connection
+arrives when the link is back. One end of each connection applies the fault to both directions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+from pyconsul_agent.env.base import Address, Datagrams, Listener, Net
+from pyconsul_agent.env.net_errors import dial_failure
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.hostport import endpoint
+
+HELD_BYTES_MAX = 64 * 1024 * 1024
+"""A connection with more than this in flight in one direction is reset."""
+
+Factory = Callable[[], asyncio.BaseProtocol]
+
+
+class Link:
+    """The way between two parties. `delay_s` is for each direction; `loss` is the share of datagrams that vanish."""
+
+    def __init__(self) -> None:
+        self.is_cut = False
+        self.delay_s = 0.0
+        self.loss = 0.0
+        self.connections: set[_Connection] = set()
+        self._restored = asyncio.Event()
+
+    def cut(self) -> None:
+        """Let nothing through."""
+        if not self.is_cut:
+            self.is_cut, self._restored = True, asyncio.Event()
+
+    def heal(self) -> None:
+        """End every fault, and deliver what was held up."""
+        self.is_cut, self.delay_s, self.loss = False, 0.0, 0.0
+        self._restored.set()
+        for connection in list(self.connections):
+            connection.deliver()
+
+    async def handshake(self) -> None:
+        """Take as long as a dial does."""
+        while self.is_cut:
+            await self._restored.wait()
+        if self.delay_s:
+            await sleep(2 * self.delay_s)
+
+    def reset(self) -> None:
+        """End its connections, with what is in flight."""
+        for connection in list(self.connections):
+            connection.abort()
+
+
+class _Direction:
+    """What is in flight one way, in order."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._loop = asyncio.get_running_loop()
+        self._held: deque[tuple[float, int, Callable[[], object]]] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+        self.held_bytes = 0
+
+    @property
+    def is_clear(self) -> bool:
+        return not (self._held or self._link.is_cut or self._link.delay_s)
+
+    def send(self, arrive: Callable[[], object], size: int = 0) -> None:
+        if self.is_clear:
+            arrive()
+            return
+        self._held.append((self._loop.time(), size, arrive))
+        self.held_bytes += size
+        self.deliver()
+
+    def deliver(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        while self._held and not self._link.is_cut:
+            sent, size, arrive = self._held[0]
+            if (due := sent + self._link.delay_s) > self._loop.time():
+                self._timer = self._loop.call_at(due, self.deliver)
+                return
+            self._held.popleft()
+            self.held_bytes -= size
+            arrive()
+
+    def drop(self) -> None:
+        self._held.clear()
+        self.held_bytes = 0
+        self.deliver()
+
+
+class _Connection(asyncio.Protocol):
+    """Between a socket's transport and its protocol: to each it is the other."""
+
+    def __init__(self, link: Link, above: asyncio.BaseProtocol) -> None:
+        self._link = link
+        self._above = cast(asyncio.Protocol, above)
+        self._below = asyncio.Transport()
+        self._in, self._out = _Direction(link), _Direction(link)
+        self._is_closing = self._is_lost = self._is_socket_closed = False
+
+    def deliver(self) -> None:
+        self._out.deliver()
+        self._in.deliver()
+
+    def _carry(self, direction: _Direction, arrive: Callable[[bytes], None], data: bytes) -> None:
+        if not self._is_closing:
+            direction.send(partial(arrive, data), len(data))
+            if direction.held_bytes > HELD_BYTES_MAX:
+                self.abort()
+
+    # --- as the protocol of the socket -----------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._below = cast(asyncio.Transport, transport)
+        self._link.connections.add(self)
+        self._above.connection_made(cast(asyncio.Transport, self))
+
+    def data_received(self, data: bytes) -> None:
+        self._carry(self._in, self._received, data)
+
+    def _received(self, data: bytes) -> None:
+        self._above.data_received(data)  # by now it may be another protocol
+
+    def eof_received(self) -> bool:
+        self._in.send(self._ended)
+        return True
+
+    def _ended(self) -> None:
+        if not self._is_closing and not self._above.eof_received():
+            self.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_socket_closed = True
+        self._out.drop()
+        if self._is_closing:
+            self._lost(exc)
+        else:
+            self._in.send(partial(self._lost, exc))
+
+    def _lost(self, error: Exception | None) -> None:
+        if self._is_socket_closed:
+            self._link.connections.discard(self)
+        if not self._is_lost:
+            self._is_lost = self._is_closing = True
+            self._above.connection_lost(error)
+
+    def pause_writing(self) -> None:
+        self._above.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._above.resume_writing()
+
+    # --- as the transport of the protocol --------------------------------------------------------------------------
+
+    def __getattr__(self, name: str) -> Any:
+        """Flow control and addresses are the socket's."""
+        return getattr(self._below, name)
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        return self._above
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._above = cast(asyncio.Protocol, protocol)
+
+    def is_closing(self) -> bool:
+        return self._is_closing or (self._in.is_clear and self._below.is_closing())
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self._carry(self._out, self._written, bytes(data))
+
+    def _written(self, data: bytes) -> None:
+        if not self._below.is_closing():
+            self._below.write(data)
+
+    def write_eof(self) -> None:
+        self._out.send(self._shut_down)
+
+    def _shut_down(self) -> None:
+        try:
+            self._below.write_eof()
+        except OSError:  # the peer has reset it meanwhile
+            self.abort()
+
+    def close(self) -> None:
+        if self._is_closing:
+            return
+        self._is_closing = True
+        self._in.drop()
+        if self._is_socket_closed or not self._out.is_clear:  # closing does not wait for the network
+            asyncio.get_running_loop().call_soon(self._lost, None)
+        self._out.send(self._below.close)
+
+    def abort(self) -> None:
+        self._is_closing = True
+        self._in.drop()
+        self._out.drop()
+        if self._is_socket_closed:
+            asyncio.get_running_loop().call_soon(self._lost, None)
+        else:
+            self._below.abort()
+
+
+class Network:
+    """Parties by name, where they listen, and the link between any two."""
+
+    def __init__(self) -> None:
+        self.listening: dict[Address, str] = {}
+        self.links: dict[frozenset[str], Link] = {}
+
+    def link(self, one: str, other: str) -> Link:
+        """The same in either order."""
+        pair = frozenset((one, other))
+        if pair not in self.links:
+            self.links[pair] = Link()
+        return self.links[pair]
+
+
+class PartyNet:
+    """`Net` of one party of a Network. Addresses of no other party are reached as ever."""
+
+    def __init__(self, net: Net, network: Network, name: str, chance: random.Random) -> None:
+        self._net, self._network, self._name, self._chance = net, network, name, chance
+        self.listen_unix, self.connect_unix = net.listen_unix, net.connect_unix
+        self.questions, self.group = net.questions, net.group
+
+    def _link(self, address: Address) -> Link | None:
+        other = self._network.listening.get(address, self._name)
+        return None if other == self._name else self._network.link(self._name, other)
+
+    async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
+        """See Net. Datagrams to the same address and port count as this party's too."""
+        self._network.listening[host, port] = self._name
+        return await self._net.listen(factory, host, port, **options)
+
+    async def connect(self, factory: Factory, host: str, port: int, *, timeout_s: float = 10.0, **options: Any) -> Any:
+        """See Net."""
+        link = self._link((host, port))
+        if link is None:
+            return await self._net.connect(factory, host, port, timeout_s=timeout_s, **options)
+        try:
+            async with timeout(timeout_s):
+                await link.handshake()
+        except TimeoutError as error:
+            raise dial_failure("tcp", endpoint(host, port), error) from None
+        _, made = await self._net.connect(
+            lambda: _Connection(link, factory()), host, port, timeout_s=timeout_s, **options
+        )
+        return made, made.get_protocol()
+
+    async def datagrams(
+        self, receive: Callable[[bytes, Address], None], host: str, port: int, **options: Any
+    ) -> Datagrams:
+        """See Net."""
+        return _Datagrams(await self._net.datagrams(receive, host, port, **options), self._link, self._chance)
+
+
+class _Datagrams:
+    def __init__(self, socket: Datagrams, link: Callable[[Address], Link | None], chance: random.Random) -> None:
+        self._socket, self._link, self._chance = socket, link, chance
+        self.local, self.close = socket.local, socket.close
+
+    def send(self, data: bytes, to: Address) -> None:
+        link = self._link(to)
+        if link is not None and (link.is_cut or (link.loss and self._chance.random() < link.loss)):
+            return
+        if link is not None and link.delay_s:
+            asyncio.get_running_loop().call_later(link.delay_s, self._socket.send, data, to)
+        else:
+            self._socket.send(data, to)
+
+
+class BehindLink:
+    """`Net` whose accepted TCP connections all come over one link."""
+
+    def __init__(self, net: Net, link: Link) -> None:
+        self._net, self._link = net, link
+        self.connect, self.listen_unix, self.connect_unix = net.connect, net.listen_unix, net.connect_unix
+        self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
+
+    async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
+        """See Net."""
+        return await self._net.listen(lambda: _Connection(self._link, factory()), host, port, **options)

@@ -1,0 +1,165 @@
+"""Peerings, their trust bundles and their secrets (docs/internals/raft.md#peerings-and-resources).
+
+Consul checks these commands when it applies them, so the log also holds some that change nothing. Those raise RPCError.
+"""
+
+from __future__ import annotations
+
+from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.fsm.opaque.rows import MessageTable
+from pyconsul_agent.state.store import Txn, row_id, uuid_key
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.wire.raw_message import RawMessage
+
+# Fields of a peering, and three of its states.
+ID, NAME, DELETED_AT, STATE, CA_PEMS, ADDRESSES = 1, 2, 4, 6, 8, 10
+CREATE_INDEX, MODIFY_INDEX, STREAM_STATUS, REMOTE, MANUAL_ADDRESSES = 11, 12, 13, 17, 18
+PENDING, DELETING, TERMINATED = 1, 5, 6
+# Fields of a trust bundle beside NAME.
+ROOT_PEMS, BUNDLE_CREATE_INDEX, BUNDLE_MODIFY_INDEX = 4, 6, 7
+# Fields of a peering's secrets, and of a request to change them, beside ID.
+ESTABLISHMENT, STREAM = 2, 3
+GENERATE, EXCHANGE, PROMOTE, ESTABLISH = 2, 3, 4, 5
+
+EMPTY = RawMessage()
+
+
+def _name(row: RawMessage) -> bytes:
+    return fold(row.text(NAME))
+
+
+def _id(row: RawMessage) -> bytes:
+    return row_id(row.text(ID))
+
+
+def _secrets(row: RawMessage) -> tuple[str, str, str]:
+    """The secret for establishment, and the stream's active and pending ones."""
+    stream = row.message(STREAM)
+    return row.message(ESTABLISHMENT).text(1), stream.text(1), stream.text(2)
+
+
+PEERINGS = MessageTable(CommandType.PEERING_WRITE, "cluster peerings", _name, lambda row: [_id(row)], "peering")
+BUNDLES = MessageTable(
+    CommandType.PEERING_TRUST_BUNDLE_WRITE, "trust bundles of cluster peers", _name, index="peering-trust-bundles"
+)
+SECRETS = MessageTable(
+    CommandType.PEERING_SECRETS_WRITE,
+    "secrets of cluster peerings",
+    _id,
+    lambda row: [row_id(each) for each in _secrets(row) if each],
+)
+
+
+def _dials(peering: RawMessage) -> bool:
+    return ADDRESSES in peering.numbers or MANUAL_ADDRESSES in peering.numbers
+
+
+def _is_deleted(peering: RawMessage) -> bool:
+    return bool(peering.message(DELETED_AT).data)
+
+
+def _has_ended(peering: RawMessage) -> bool:
+    return _is_deleted(peering) or peering.integer(STATE) == TERMINATED
+
+
+def _knows_remote(peering: RawMessage) -> bool:
+    """Whether it names the peer's partition, datacenter or locality."""
+    remote = peering.message(REMOTE)
+    return bool(remote.text(1) or remote.text(2) or remote.message(3).data)
+
+
+def _uuid(text: str) -> bytes:
+    try:
+        return uuid_key(text)
+    except ValueError as error:
+        raise RPCError(str(error)) from error
+
+
+def write(txn: Txn, request: RawMessage) -> None:
+    """Create or replace a peering (1), and then change its secrets (2)."""
+    if 1 not in request.only(1, 2, 3).numbers:
+        raise DecodeError("a peering command without a peering")
+    row = request.message(1)
+    state, old = row.integer(STATE), PEERINGS.get(txn, _name(row))
+    if not _name(row) or _is_deleted(row) != (state == DELETING):
+        raise RPCError("a peering needs a name, and a time of deletion exactly while it is being deleted")
+    if old is None:
+        if PEERINGS.find(txn, _uuid(row.text(ID))) or _has_ended(row):
+            raise RPCError("a new peering needs an unused ID and must not have ended")
+        row = row.replace({STATE: state or PENDING, CREATE_INDEX: txn.index})
+    else:
+        row = _updated(old, row)
+    if _has_ended(row):
+        SECRETS.delete(txn, _id(row))
+    PEERINGS.put(txn, row.replace({MODIFY_INDEX: txn.index}))
+    write_secrets(txn, request.message(2))
+
+
+def _updated(old: RawMessage, row: RawMessage) -> RawMessage:
+    before, after = old.integer(STATE), row.integer(STATE)
+    if (old.text(ID), _dials(old)) != (row.text(ID), _dials(row)):
+        raise RPCError("a peering keeps its ID and the side that dials")
+    if before == DELETING or before == after == TERMINATED:
+        raise RPCError("the peering has ended")
+    if _knows_remote(old) and not _knows_remote(row):
+        row = row.replace({REMOTE: old.message(REMOTE)})
+    return row.replace({STATE: after or before, STREAM_STATUS: None, CREATE_INDEX: old.integer(CREATE_INDEX)})
+
+
+def delete(txn: Txn, request: RawMessage) -> None:
+    """Delete a peering that has ended, by name (1)."""
+    name = fold(request.only(1, 2).text(1))
+    if (row := PEERINGS.get(txn, name)) and not _has_ended(row):
+        raise RPCError("the peering has not ended")
+    PEERINGS.delete(txn, name)
+
+
+def terminate(txn: Txn, request: RawMessage) -> None:
+    """The other side has ended a peering. Its secrets stay."""
+    if row := PEERINGS.find(txn, _id(request.only(ID))):
+        PEERINGS.put(txn, row.replace({STATE: TERMINATED, MODIFY_INDEX: txn.index}))
+
+
+def write_bundle(txn: Txn, request: RawMessage) -> None:
+    """Store a trust bundle (1), and its roots in the peering too."""
+    bundle = request.only(1).message(1)
+    peering, old = PEERINGS.get(txn, _name(bundle)), BUNDLES.get(txn, _name(bundle))
+    if peering is None or peering.integer(STATE) == DELETING:
+        raise RPCError("the peering of the trust bundle is unknown or being deleted")
+    roots = [pem and pem.removesuffix("\n") + "\n" for pem in bundle.texts(ROOT_PEMS)]
+    PEERINGS.put(txn, peering.replace({CA_PEMS: roots, MODIFY_INDEX: txn.index}))
+    created = old.integer(BUNDLE_CREATE_INDEX) if old else txn.index
+    BUNDLES.put(txn, bundle.replace({BUNDLE_CREATE_INDEX: created, BUNDLE_MODIFY_INDEX: txn.index}))
+
+
+def delete_bundle(txn: Txn, request: RawMessage) -> None:
+    """Delete a trust bundle by the name of its peer (1)."""
+    BUNDLES.delete(txn, fold(request.only(1, 2).text(1)))
+
+
+def write_secrets(txn: Txn, request: RawMessage) -> None:
+    """One step of the handshake: GENERATE, EXCHANGE and PROMOTE on the side that accepts, ESTABLISH on the other."""
+    steps = request.only(ID, GENERATE, EXCHANGE, PROMOTE, ESTABLISH).numbers - {ID}
+    if not steps:
+        return
+    step = max(steps)
+    given = request.only(ID, step).message(step).only(1, 2)
+    secret, peering = given.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id(request))
+    if not secret or peering is None or _dials(peering) != (step == ESTABLISH):
+        raise RPCError("the secret is empty, or its peering is unknown or on the other side")
+    if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _uuid(secret)):
+        raise RPCError("the secret is in use")
+    row = (SECRETS.get(txn, _id(request)) or EMPTY).replace({ID: request.text(ID)})
+    establishment, active, pending = _secrets(row)
+    if step == GENERATE:
+        row = row.replace({ESTABLISHMENT: EMPTY.replace({1: secret})})
+    elif step == EXCHANGE and establishment and establishment == given.text(1):
+        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY.replace({1: active, 2: secret})})
+    elif step == PROMOTE and secret == pending:
+        row = row.replace({STREAM: EMPTY.replace({1: secret})})
+    elif step == ESTABLISH:
+        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY.replace({1: secret})})
+    else:
+        raise RPCError("the secret is not the current one")
+    SECRETS.put(txn, row)

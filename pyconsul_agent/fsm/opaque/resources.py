@@ -1,0 +1,53 @@
+"""Consul's generic resources, each written by compare-and-set (docs/internals/raft.md#peerings-and-resources)."""
+
+from __future__ import annotations
+
+from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.fsm.opaque.rows import MessageTable
+from pyconsul_agent.state.store import Txn, raw
+from pyconsul_agent.state.table import join
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.wire.raw_message import RawMessage
+
+# Fields of a command, and its operations.
+OPERATION, WRITE_REQUEST, DELETE_REQUEST = 1, 2, 3
+WRITE, DELETE = 1, 2
+# Fields of a resource, and of its ID.
+ID, VERSION = 1, 3
+UID, NAME, TYPE, TENANCY = 1, 2, 3, 4
+
+
+def _key(holder: RawMessage) -> bytes:
+    """Group, kind, partition, peer, namespace and name in the ID of a resource or of a request to delete one."""
+    identity = holder.message(ID).only(UID, NAME, TYPE, TENANCY)
+    if TYPE not in identity.numbers:
+        raise DecodeError("a resource without a type")
+    kind, tenancy = identity.message(TYPE).only(1, 2, 3), identity.message(TENANCY).only(1, 2, 3)
+    parts = kind.text(1), kind.text(3), tenancy.text(1), tenancy.text(3), tenancy.text(2), identity.text(NAME)
+    return join(*map(raw, parts))
+
+
+RESOURCES = MessageTable(CommandType.RESOURCE, "resources", _key)
+
+
+def apply(txn: Txn, command: RawMessage) -> None:
+    """Write or delete a resource. Raises RPCError if the comparison fails."""
+    operation = command.only(OPERATION, WRITE_REQUEST, DELETE_REQUEST).integer(OPERATION)
+    if operation == WRITE:
+        row = command.message(WRITE_REQUEST).only(1).message(1)
+        _compare(txn, row, row.text(VERSION))
+        RESOURCES.put(txn, row.replace({VERSION: str(txn.index)}))
+    elif operation == DELETE:
+        request = command.message(DELETE_REQUEST).only(ID, 2)
+        _compare(txn, request, request.text(2))
+        RESOURCES.delete(txn, _key(request))
+    else:
+        raise DecodeError(f"unknown resource operation {operation}")
+
+
+def _compare(txn: Txn, holder: RawMessage, version: str) -> None:
+    old = RESOURCES.get(txn, _key(holder))
+    if old and old.message(ID).text(UID) != holder.message(ID).text(UID):
+        raise RPCError("the resource has another UID")
+    if version != (old.text(VERSION) if old else ""):
+        raise RPCError("the resource has another version")

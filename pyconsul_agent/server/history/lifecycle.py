@@ -1,0 +1,138 @@
+"""Starts and stops a server's journal of changes, together with raft."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.server.history.folder import Folder, MemoryStorage, at_once
+from pyconsul_agent.server.history.journal import Journal
+from pyconsul_agent.server.history.metadata import term_of
+from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
+from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
+
+FOLDER = "raft/history"
+"""Of the data directory. Beside the log whose indexes it uses, so that it is moved and deleted with that."""
+INDEXES_PER_MS = 100
+"""More than any cluster commits."""
+ASKS_MAX, ASK_PAUSE_S, ASK_PAUSE_S_MAX = 12, 0.2, 30.0
+NANOSECONDS_PER_MS = 1_000_000
+
+Ask = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
+"""Calls the server with this ID. Raises ConsulError."""
+
+
+class Keeper:
+    """Starts and stops raft together with the journal, if the configuration wants one."""
+
+    def __init__(
+        self, config: ServerConfig, env: Env, machine: StateMachine, raft: RaftNode, ask: Ask, log: Log
+    ) -> None:
+        self.journal: Journal | None = None
+        self.ask = ask
+        self._env = env
+        self._raft = raft
+        self._log = log
+        self._tasks = TaskOwner(log)
+        self._led_from: int | None = None
+        self._asks_left = 0
+        self._path = f"{config.data_dir}/{FOLDER}" if config.data_dir else ""
+        if config.history is not None:
+            folder = Folder(MemoryStorage(), FOLDER, at_once)
+            if self._path:
+                folder = Folder(env.files, self._path, env.blocking.worker("journal"))
+            self.journal = Journal(
+                config.history, folder, machine.store, log,
+                applied=lambda: raft.applied_index, met_at=self._met_at, wall_ns=env.clock.wall_ns,
+            )  # fmt: skip
+            machine.observe(self.journal)
+
+    @property
+    def trouble(self) -> str:
+        """Why the journal cannot be written; empty while it can, and without a journal."""
+        return "" if self.journal is None else self.journal.trouble
+
+    @property
+    def reach_s(self) -> float | None:
+        """How far back the journal is complete; None without one."""
+        return None if self.journal is None else self.journal.reach_s
+
+    async def start_raft(self) -> None:
+        """Raises StorageError, of raft alone."""
+        if (journal := self.journal) is None:
+            await self._erase()
+            await self._raft.start()
+            return
+        await journal.load()
+        await self._raft.start()
+        self._raft.on_jump(lambda index, at_start: self._jumped(journal, index, at_start))
+        self._raft.on_empty(lambda entry: self._applied_empty(journal, entry))
+        journal.start(self._raft.last_index)
+
+    async def stop_raft(self) -> None:
+        """Idempotent."""
+        await self._raft.stop()
+        await self._tasks.close()
+        if self.journal is not None:
+            await self.journal.stop()
+
+    def restored_behind(self, saved: SnapshotMeta) -> int:
+        """The index behind which the log goes on when this snapshot is restored.
+
+        compat: Consul goes on behind the snapshot's. If it is of another log, that one may have come further, and a
+        reader with an index from there could not be told from one of the new log.
+        """
+        taken_ms = saved.id.rpartition("-")[2]
+        if self.journal is None or not (taken_ms.isascii() and taken_ms.isdigit() and len(taken_ms) < 19):
+            return saved.index
+        taken_ns = (int(taken_ms) + 1) * NANOSECONDS_PER_MS
+        if saved.index <= self._raft.applied_index and self.journal.terms.had(saved.index, saved.term, taken_ns):
+            return saved.index
+        return saved.index + INDEXES_PER_MS * max(self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0)
+
+    def _met_at(self) -> int | None:
+        """A leader's first commit may already include writes that it took itself."""
+        caught_up_at = self._raft.caught_up_at
+        return min(caught_up_at, self._led_from or caught_up_at) if caught_up_at else None
+
+    def _applied_empty(self, journal: Journal, entry: LogEntry) -> None:
+        if self._led_from is None and self._raft.is_leader and entry.term == self._raft.term:
+            self._led_from = entry.index
+        journal.applied_empty(entry)
+
+    def _jumped(self, journal: Journal, index: int, at_start: bool) -> None:
+        journal.jumped(index, at_start)
+        is_asking, self._asks_left = self._asks_left > 0, ASKS_MAX
+        if not is_asking:
+            self._tasks.start(self._learn_history(journal), "history of the journal")
+
+    async def _learn_history(self, journal: Journal) -> None:
+        """A snapshot does not tell how its term began. Without the leader's word, the next election does."""
+        while self._asks_left and not journal.terms.history_at(journal.head):
+            await sleep(backoff_s(ASKS_MAX - self._asks_left, ASK_PAUSE_S, ASK_PAUSE_S_MAX))
+            try:
+                told = await self.ask(self._raft.leader_id, JournalHeadRequest())
+            except ConsulError as error:
+                self._log.debug("the leader does not tell the journal's history", error=str(error))
+            else:
+                if (term := term_of(told.history)) is not None:
+                    journal.terms.learn(term, told.index)
+            self._asks_left -= 1
+        self._asks_left = 0
+
+    async def _erase(self) -> None:
+        """A journal that was switched off may hold values."""
+        files = self._env.files
+        if self._path and files.is_dir(self._path):
+            try:
+                await self._env.blocking(lambda: files.remove_tree(self._path))
+            except OSError as error:
+                self._log.warn("the journal is switched off, but its files cannot be removed", error=str(error))

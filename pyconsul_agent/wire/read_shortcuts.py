@@ -1,0 +1,147 @@
+"""Calls and replies of plain reads (`agent.read_shortcuts`), recognized and put together without building structs.
+
+All of it gives the bytes and values that `wire.msgpack` would give, or None.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import msgpack
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.methods import KVS_GET, Method
+from pyconsul_agent.wire.msgpack import TEXT_ERRORS
+from pyconsul_agent.wire.netrpc import UNSIGNED
+
+Answered = Callable[[bytes | RPCError | None], None]
+"""Is told the encoded reply, the final error, or None: ask again by the general path."""
+
+NOT_BLOCKING = b"\xadMinQueryIndex\x00"
+"""In the body of every plain read."""
+
+_KEY = b"\xa3Key"
+_LAST_CONTACT = b"\xabLastContact"
+_DURATION = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[\x00-\x7f].{7}", re.DOTALL)
+
+
+def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
+    """Whether a call is a plain read."""
+    if not method.is_read or request.min_query_index or request.use_cache:
+        return False
+    if request.require_consistent and method is not KVS_GET:
+        return False
+    return getattr(request, "datacenter", None) == datacenter
+
+
+class KeptReply:
+    """An encoded reply, apart from its `LastContact`, which at a follower is another one each time."""
+
+    __slots__ = ("_after", "_before", "_last_contact", "data")
+
+    def __init__(self, data: bytes, last_contact: int) -> None:
+        self.data = data
+        self._last_contact = last_contact
+        self._before = self._after = b""
+        # A value that is not 0 was in the bytes; so if its name occurs once, that is no user's text.
+        if last_contact and data.count(_LAST_CONTACT) == 1:
+            number = _DURATION.match(data, data.index(_LAST_CONTACT) + len(_LAST_CONTACT))
+            if number is not None:
+                self._before, self._after = data[: number.start()], data[number.end() :]
+
+    def __len__(self) -> int:
+        return len(self.data) + len(self._before) + len(self._after)
+
+    def last_contact_of(self, data: bytes) -> int | None:
+        """That of another reply; None if anything else differs."""
+        if data == self.data:
+            return self._last_contact
+        if not self._before or not data.startswith(self._before) or not data.endswith(self._after):
+            return None
+        number = _DURATION.fullmatch(data, len(self._before), len(data) - len(self._after))
+        return None if number is None else int.from_bytes(number[0][1:] or number[0], "big")
+
+    def with_last_contact(self, last_contact: int) -> bytes | None:
+        """This reply with another value; None if its place is not known."""
+        if last_contact == self._last_contact:
+            return self.data
+        return b"".join((self._before, msgpack.packb(last_contact), self._after)) if self._before else None
+
+
+# --- KVS.Get ------------------------------------------------------------------------------------------------------
+
+
+def split_key_call(body: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """What stands before the field `Key`, its value, and what follows."""
+    parts = body.split(_KEY)
+    if len(parts) != 2 or not parts[1]:
+        return None
+    before, rest = parts
+    if 0xA0 < rest[0] < 0xC0:
+        begin, end = 1, 1 + rest[0] - 0xA0
+    elif rest[0] == 0xDA:
+        begin, end = 3, 3 + int.from_bytes(rest[1:3], "big")
+    else:
+        return None
+    return (before, rest[begin:end], rest[end:]) if begin < end <= len(rest) else None
+
+
+def key_call(before: bytes, key: bytes, after: bytes) -> bytes:
+    """The inverse of `split_key_call`, for keys below 64 KiB."""
+    size = len(key)
+    if size < 32:
+        return b"%b\xa3Key%c%b%b" % (before, 0xA0 + size, key, after)
+    return b"%b\xa3Key\xda%b%b%b" % (before, size.to_bytes(2, "big"), key, after)
+
+
+class KeyReplies:
+    """Encodes replies of a server that knows a leader. Of one thread."""
+
+    def __init__(self) -> None:
+        self._pack: Callable[[object], bytes] = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
+
+    def encode(self, found: DirEntry | int, last_contact: int) -> bytes:
+        """`found` is the row, or the index at which there is none."""
+        if isinstance(found, int):
+            index, entries = found, None
+        else:
+            row = {
+                b"CreateIndex": found.create_index, b"Flags": found.flags, b"Key": found.key,
+                b"LockIndex": found.lock_index, b"ModifyIndex": found.modify_index, b"Session": found.session,
+                b"Value": found.value,
+            }  # fmt: skip
+            index, entries = found.modify_index or 1, [row]
+        reply = {
+            b"Backend": 0, b"ConsistencyLevel": b"", b"Entries": entries, b"Index": index, b"KnownLeader": True,
+            b"LastContact": last_contact, b"NotModified": False,
+        }  # fmt: skip
+        return self._pack(reply)
+
+
+def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
+    """What `KeyReplies.encode` takes; None for a reply that says more, or is malformed."""
+    try:
+        reply = msgpack.unpackb(data, raw=True)
+        index, last_contact, entries = reply[b"Index"], reply[b"LastContact"], reply[b"Entries"]
+        if reply[b"KnownLeader"] is not True or reply.get(b"Backend") or reply.get(b"ResultsFilteredByACLs"):
+            return None
+        if not type(index) is type(last_contact) is int or index < 1 or last_contact < 0:
+            return None
+        if entries is None:
+            return index, last_contact
+        (row,) = entries
+        locks, flags, created, value = row[b"LockIndex"], row[b"Flags"], row[b"CreateIndex"], row[b"Value"]
+        if not type(locks) is type(flags) is type(created) is int or row[b"ModifyIndex"] != index:
+            return None
+        if type(row[b"Key"]) is not bytes or (value is not None and type(value) is not bytes):
+            return None
+        found = DirEntry(
+            lock_index=locks, key=row[b"Key"], flags=flags, value=value, session=row[b"Session"].decode(),
+            create_index=created, modify_index=index,
+        )  # fmt: skip
+    except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException):
+        return None
+    return found, last_contact

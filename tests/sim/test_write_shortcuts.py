@@ -1,0 +1,260 @@
+"""The shortcut of writes (`agent.write_shortcuts`) in whole agents: the general path's answers, entries and metrics."""
+
+import asyncio
+import contextlib
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+
+from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.runtime.raft import proposals
+from pyconsul_agent.server.request_limits import RequestRates
+from pyconsul_agent.server.write_shortcuts import ServerWrites
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.telemetry.registry import Series
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.example_cluster import WARM, example
+
+ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+PLAIN = ["a", "a/b.c/", "a" * 31, "a" * 32, "a" * 300, "a+@:,=~", "a?flags=18446744073709551615", "a?dc=dc1&flags=1"]
+UNUSUAL = [
+    "", "a//b", "a/../b", "a/..", "a%20", "a/%252e%252e/b", "a%2Fb", "a%00", "ä", "a" * 1100, "a?cas=0", "a?acquire=x",
+    "a?release=x", "a?flags=x", "a?flags=-1", "a?flags=18446744073709551616", "a?dc=dc9", "a?ns=x", "a?pretty",
+]  # fmt: skip
+VALUES = [b"", b"x" * 31, b"\xff" * 32, b"%b\r\n\r\nGET / HTTP/1.1\r\n\r\n", b"x" * 600]
+
+
+@pytest.fixture(autouse=True)
+def fast(monkeypatch):
+    """The keys that the fast path has proposed."""
+    keys, real = [], ServerWrites.propose
+
+    def propose(self, key, *more):
+        taken = real(self, key, *more)
+        keys.extend([key] * taken)
+        return taken
+
+    monkeypatch.setattr(ServerWrites, "propose", propose)
+    return keys
+
+
+BOTH_PATHS = pytest.mark.parametrize("general", [False, True])
+
+
+def path(site, general):
+    return patch.object(site.leader.agent._http, "shortcuts", None) if general else contextlib.nullcontext()
+
+
+def request(key="a", value=b"0", headers=""):
+    return f"PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(value)}\r\n{headers}\r\n".encode() + value
+
+
+async def put(line, *parts):
+    line.writer.write(request(*parts))
+    return await line.answer()
+
+
+async def warm_line(site, fast):
+    line = await site.line(site.leader)
+    for _ in range(WARM):
+        await put(line)
+    assert fast
+    fast.clear()
+    return line
+
+
+def stored(node):
+    return node.server.machine.store.tables.kvs.rows[b"a"].value
+
+
+def slow_followers(site):
+    for node in site.site.cluster.servers:
+        site.site.world.network.set_link(site.leader.ip, node.ip, latency_s=0.04, latency_sigma=0)
+
+
+async def effects(site, *parts):
+    """The answer to a PUT but for its date, and the commands that the leader applied."""
+    commands, real, line = [], StateMachine._command, await site.line(site.leader)
+
+    def command(self, index, data):
+        if self is site.leader.server.machine and data[0] == CommandType.KVS:
+            commands.append(data)
+        return real(self, index, data)
+
+    with patch.object(StateMachine, "_command", command):
+        answer = await put(line, *parts)
+    line.writer.close()
+    return answer.status, list({**answer.headers, "date": "date" in answer.headers}.items()), answer.body, commands
+
+
+async def compared(site, fast, *parts):
+    """The status on both paths, and whether the fast one was taken."""
+    with path(site, general=True):
+        wanted = await effects(site, *parts)
+    fast.clear()
+    for _ in range(WARM):
+        assert await effects(site, *parts) == wanted, parts
+    return wanted[0], bool(fast)
+
+
+@pytest.mark.parametrize("secured", [False, True])
+def test_answers_and_entries_are_those_of_the_general_path(secured, fast):
+    async def scenario(site):
+        token = f"X-Consul-Token: {ROOT}\r\n" if secured else "Accept-Encoding: gzip\r\n"
+        for key, value in [*((key, b"1") for key in PLAIN), *(("a", value) for value in VALUES)]:
+            assert await compared(site, fast, key, value, token) == (200, True)
+        for key in UNUSUAL:
+            assert not (await compared(site, fast, key, b"1", token))[1], key
+        assert await compared(site, fast, f"a?token={ROOT}") == (200, True)
+        assert await compared(site, fast, "a", b"x" * 601, token) == (413, False)
+        assert await compared(site, fast, "a", b"1", token + "X-Consul-Namespace: x\r\n") == (400, False)
+        assert await compared(site, fast, "a", b"1", token + "Connection: close\r\n") == (200, False)
+        site.leader.agent._pipeline.set_response_headers({"X-Share": "100%d"})
+        assert await compared(site, fast, "a", b"1", token) == (200, True)
+
+    flags = {"acl": ACLS, "tls": True, "disable_kv_key_validation": False} if secured else {}
+    example(scenario, limits={"kv_max_value_size": 600}, **flags)
+
+
+def test_each_write_is_judged_by_its_key_and_the_present_rights_of_its_token(fast):
+    async def scenario(site):
+        secret = await site.api.token(rule("key", "a", "write") + rule("key", "b", "read"))
+        await site.api.ok("PUT /v1/agent/token/default", {"Token": ROOT})
+        assert await compared(site, fast, "b") == (200, True)
+        await site.api.ok("PUT /v1/agent/token/default", {"Token": secret})
+        assert [await compared(site, fast, key) for key in "ab"] == [(200, True), (403, False)]
+        await site.api.change(secret, rule("key", "b", "write"))
+        assert [await compared(site, fast, key) for key in "ab"] == [(403, False), (200, True)]
+        await site.api.revoke(secret)
+        assert await compared(site, fast, "b") == (403, False)
+
+    example(scenario, acl=ACLS)
+
+
+def test_a_blocked_key_is_not_written_in_the_form_of_another(fast):
+    async def scenario(site):
+        assert [await compared(site, fast, key) for key in "ab"] == [(200, False), (403, False)]
+
+    example(scenario, http_config={"block_endpoints": ["/v1/kv/b"]})
+
+
+def test_writes_that_depend_on_their_address_take_the_general_path(fast):
+    async def scenario(site):
+        assert await compared(site, fast) == (200, False)
+
+    example(scenario, http_config={"allow_write_http_from": ["10.0.0.200/32"]})
+
+
+def test_a_rate_limit_holds_for_a_known_form(fast):
+    async def scenario(site):
+        line = await warm_line(site, fast)
+        site.leader.server.set_request_rates(RequestRates("enforcing", write=0.5))
+        assert [(await put(line)).status for _ in range(8)][-1] == 503
+        assert not fast
+
+    example(scenario)
+
+
+@contextlib.contextmanager
+def measured():
+    """How often each series of any agent is added to, but for those that gossip and heartbeats move."""
+    counts, real = Counter(), Series.add
+
+    def add(self, value=1.0):
+        if not any(word in self.key[0] for word in ("memberlist", "serf", "eartbeat", "appendEntries", "lastContact")):
+            counts[self.key[0].removeprefix("consul."), self.key[1]] += 1
+        real(self, value)
+
+    with patch.object(Series, "add", add):
+        yield counts
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_metrics_are_those_of_the_general_path(fails, fast):
+    async def scenario(site):
+        line, seen = await warm_line(site, fast), {}
+        for general in (False, True) * 3:  # the least of three is without what agents do meanwhile
+            await asyncio.sleep(0.37)
+            with path(site, general), patch.object(site.leader.raft._raft._s, "restoring", fails), measured() as counts:
+                assert (await put(line)).status == (500 if fails else 200)
+            seen[general] = seen.get(general, counts) & counts
+        assert len(fast) == 3 and seen[False] == seen[True]
+        assert seen[False]["kvs.apply", ()] == 1 and seen[False]["client.rpc.failed", ()] == fails
+
+    example(scenario)
+
+
+@BOTH_PATHS
+def test_without_a_quorum_a_write_is_neither_acknowledged_nor_repeated(general, fast):
+    async def scenario(site):
+        line, cluster = await warm_line(site, fast), site.site.cluster
+        for node in cluster.servers:
+            site.site.world.network.cut(site.leader.ip, node.ip)
+        with path(site, general):
+            answer = await put(line, "a", b"1")
+        assert (answer.status, answer.body) == (500, b"raft apply failed: leadership lost while committing log")
+        await cluster.until("a new leader", lambda: any(node.is_leader for node in cluster.servers), 20)
+        cluster.heal()
+        await asyncio.sleep(15)
+        assert {stored(node) for node in cluster.servers} == {b"0"}
+        assert (await put(line, "a", b"2")).status == 200
+        assert len(fast) == (not general)
+
+    example(scenario)
+
+
+@BOTH_PATHS
+def test_a_write_under_way_fails_when_raft_stops(general, fast):
+    async def scenario(site):
+        line = await warm_line(site, fast)
+        slow_followers(site)
+        with path(site, general):
+            line.writer.write(request())
+            await asyncio.sleep(0.01)
+        await site.leader.process.call(site.leader.raft.stop)
+        assert (await line.answer()).body == b"raft apply failed: raft is already shutdown"
+        assert len(fast) == (not general)
+
+    example(scenario)
+
+
+@BOTH_PATHS
+def test_a_write_outlives_its_client_and_the_next_waits_for_room(general, fast):
+    async def scenario(site):
+        gone, other = await warm_line(site, fast), await site.line(site.leader)
+        slow_followers(site)
+        with path(site, general), patch.object(proposals, "PROPOSALS_MAX", 1):
+            for line, key in ((gone, "a"), (other, "b")):
+                line.writer.write(request(key, b"1"))
+                await asyncio.sleep(0.01)
+            gone.writer.transport.abort()
+            assert (await other.answer()).body == b"true"
+        assert stored(site.leader) == b"1" and b"b" not in fast
+
+    example(scenario)
+
+
+@BOTH_PATHS
+def test_pipelined_and_split_requests_are_answered_in_order_also_after_a_half_close(general, fast):
+    async def scenario(site):
+        line, read = await warm_line(site, fast), b"GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n"
+        await line.warm("/v1/kv/a?raw")
+        slow_followers(site)
+        with path(site, general):
+            for pieces, bodies in (
+                ([request("a", b"1"), read, request("a", b"2"), read], [b"true", b"1", b"true", b"2"]),
+                ([request("a", b"3") + read], [b"true", b"3"]),
+                ([request()[:-1], b"4", read], [b"true", b"4"]),
+                ([request("a", request())[: -len(request())], request(), read], [b"true", request()]),
+            ):
+                for piece in pieces:
+                    line.writer.write(piece)
+                    await asyncio.sleep(0.01)
+                assert [(await line.answer()).body for _ in bodies] == bodies
+            line.writer.write(request())
+            line.writer.write_eof()
+            assert (await line.answer()).body == b"true" and await line.reader.read() == b""
+        assert len(fast) == (0 if general else 2)
+
+    example(scenario)

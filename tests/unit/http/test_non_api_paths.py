@@ -1,0 +1,205 @@
+"""Paths outside /v1: the web interface, which trusts nobody, and profiles."""
+
+import asyncio
+import gzip
+import re
+from pathlib import Path
+
+import pytest
+
+from pyconsul_agent.env import inline
+from pyconsul_agent.interfaces.http import ui_bundle
+from pyconsul_agent.interfaces.http.non_api_paths import Outside
+from pyconsul_agent.interfaces.http.profiles import BUSY, Profiles
+from pyconsul_agent.interfaces.http.server.message import Query, Request
+from pyconsul_agent.interfaces.http.ui_files import UIFiles
+
+SINCE = "Mon, 23 Nov 2026 00:00:00 GMT"
+HOSTILE = '"><script>alert(1)</script>'
+
+
+async def asked(outside, path, method="GET", query="", **headers):
+    return await outside(Request(method, path, Query(query), headers, b"", "10.0.0.9"))
+
+
+def ask(*question, **more):
+    return asyncio.run(asked(*question, **more))
+
+
+def with_ui(path="/ui/", **more):
+    return Outside(UIFiles(path, since=SINCE, **more))
+
+
+def links(page):
+    """What the page loads, as (path, query)."""
+    return [address.split("?") for address in re.findall(r'(?:src|href)="([^"]+)"', page)]
+
+
+def test_without_interface_the_root_answers_and_its_path_tells_how_to_turn_it_on():
+    plain = Outside(None)
+    assert (ask(plain, "/").status, ask(plain, "/").body) == (200, b"Consul Agent")
+    assert [ask(plain, path) for path in ("/uix", "/robots.txt", "/favicon.ico")] == [None] * 3
+    for path in ("/ui", "/ui/", "/ui/dc1/services"):
+        off = ask(plain, path)
+        assert (off.status, off.body.count(b"\n")) == (404, 1)
+        assert b"start it with -ui or set ui_config { enabled = true }" in off.body
+
+
+def test_the_page_is_the_same_whatever_is_asked_for():
+    ui = with_ui()
+    page = ask(ui, "/ui/").body
+    for path in ("/ui/dc1/services", f"/ui/{HOSTILE}", "/ui/index.html", "/ui/a/../app.js", "/ui/core/api.js"):
+        assert ask(ui, path, query="x=" + "y").body == page
+    assert b"script>alert" not in page
+    assert ask(ui, "/other") is None
+
+
+def test_the_page_allows_itself_scripts_of_its_origin_only():
+    page = ask(with_ui(), "/ui/").body.decode()
+    policy = re.search(r'Content-Security-Policy" content="([^"]*)"', page).group(1)
+    assert "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'" in policy
+    assert "unsafe" not in policy
+    assert re.findall(r"<script(?![^>]*src=)", page) == [], "no inline script"
+    assert re.findall(r"\son\w+=", page) == [], "no inline handlers"
+
+
+def test_what_the_page_loads_is_three_files_that_browsers_may_keep():
+    ui = with_ui()
+    page = ask(ui, "/ui/")
+    assert page.headers["Cache-Control"] == "no-cache"
+    found = links(page.body.decode())
+    assert [path for path, _ in found] == ["/ui/mark.svg", "/ui/style.css", "/ui/app.js"]
+    for path, version in found:
+        response = ask(ui, path, query=version)
+        assert "immutable" in response.headers["Cache-Control"]
+        assert response.headers["X-Content-Type-Options"] == "nosniff"
+        assert ask(ui, path, query="v=old").headers["Cache-Control"] == "no-cache", "another version than asked for"
+
+
+def test_files_carry_their_type_and_come_compressed_to_who_takes_it():
+    ui = with_ui()
+    for name, kind in (("app.js", "text/javascript"), ("style.css", "text/css"), ("mark.svg", "image/svg+xml")):
+        plain, packed = ask(ui, f"/ui/{name}"), ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip, br"})
+        assert (plain.status, plain.content_type) == (200, f"{kind}; charset=utf-8")
+        assert "Content-Encoding" not in plain.headers
+        assert packed.headers["Content-Encoding"] == "gzip"
+        assert gzip.decompress(packed.body) == plain.body
+
+
+def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_several_lines():
+    source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
+    assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.script("a.js", lambda path: source)
+    with pytest.raises(ValueError, match="cannot be joined: const a = `one"):
+        ui_bundle.script("a.js", lambda path: "const a = `one\n  two`;")
+
+
+def test_the_whole_interface_stays_small():
+    ui = with_ui()
+    files = [ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")]
+    assert sum(len(file.body) for file in files) < 90_000
+    assert sum(len(ask(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 305_000
+
+
+@pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
+def test_another_content_path_is_escaped_where_it_is_shown(given):
+    outside = with_ui(given)
+    path = UIFiles(given, since=SINCE).content_path
+    page = ask(outside, path).body.decode()
+    assert "<script>alert" not in page
+    assert "{{" not in page
+    if path != "/":
+        moved = ask(outside, "/")
+        assert (moved.status, moved.headers["Location"].startswith("/")) == (301, True)
+        assert b"<script>" not in moved.body
+
+
+def test_settings_reach_the_page_as_text():
+    page = ask(
+        with_ui(settings={"dashboards": {"service": f"https://a/{HOSTILE}?x={{{{Service.Name}}}}"}}), "/ui/"
+    ).body
+    assert b"<script>alert" not in page
+    assert b"{{Service.Name}}" in page
+
+
+def test_a_folder_is_served_in_place_of_the_built_in_files(tmp_path: Path):
+    (tmp_path / "ui" / "static").mkdir(parents=True)
+    (tmp_path / "ui" / "index.html").write_text('<a href="{{base}}static/own.js">own</a>')
+    (tmp_path / "ui" / "static" / "own.js").write_text("1")
+    (tmp_path / "secret").write_text("outside")
+    (tmp_path / "ui" / "link").symlink_to(tmp_path / "secret")
+    ui = with_ui(folder=str(tmp_path / "ui"))
+    page = b'<a href="/ui/static/own.js">own</a>'
+    for path in (
+        "/ui/",
+        "/ui/dc1/services",
+        "/ui/../secret",
+        "/ui/link",
+        "/ui//etc/passwd",
+        "/ui/\0",
+        "/ui/" + "a" * 999,
+    ):
+        assert ask(ui, path).body == page
+    script = ask(ui, "/ui/static/own.js")
+    assert (script.body, script.content_type) == (b"1", "text/javascript; charset=utf-8")
+    (tmp_path / "ui" / "index.html").unlink()
+    assert ask(ui, "/ui/") is None
+
+
+def test_profiles_need_enable_debug():
+    response = ask(Outside(None), "/debug/pprof/heap")
+    assert (response.status, response.body) == (401, b"ACL support disabled")
+
+
+def test_the_profile_of_tasks_groups_waiting_requests_by_where_they_wait():
+    async def blocked_read():
+        await asyncio.Event().wait()
+
+    async def handler():
+        await blocked_read()
+
+    async def scenario():
+        jobs = [inline.start(asyncio.get_running_loop(), handler()) for _ in range(100)]
+        await asyncio.sleep(0)
+        text = (await asked(Outside(None, Profiles()), "/debug/pprof/goroutine")).body.decode()
+        for job in jobs:
+            job.cancel()
+        await asyncio.wait(jobs)
+        return text
+
+    head, group, *_ = asyncio.run(scenario()).split(" @ ")
+    assert head == "101 tasks\n100"
+    assert group.startswith("request\n") and group.index("in handler") < group.index("in blocked_read")
+
+
+def test_profiles_tell_of_objects_tasks_and_time():
+    async def scenario():
+        outside = Outside(None, Profiles())
+        assert b"objects known" in (await asked(outside, "/debug/pprof/heap")).body
+        assert b"tasks" in (await asked(outside, "/debug/pprof/goroutine")).body
+        assert b"heap" in (await asked(outside, "/debug/pprof/")).body
+        assert (await asked(outside, "/debug/pprof/symbol")).status == 404
+        trace = (await asked(outside, "/debug/pprof/trace", query="seconds=300")).stream
+        assert await anext(trace) == b"seconds late_ms\n"
+        at, late_ms = map(float, (await anext(trace)).split())
+        assert at >= 0 and late_ms >= 0
+        await trace.aclose()
+        running = await asked(outside, "/debug/pprof/profile", query="seconds=0.01")
+        second = await asked(outside, "/debug/pprof/profile", query="seconds=0.01")
+        first = asyncio.ensure_future(anext(running.stream))
+        await asyncio.sleep(0)
+        assert (await asked(outside, "/debug/pprof/profile")).body.decode() == BUSY
+        assert (await anext(second.stream)).decode() == BUSY, "asked before the first began"
+        assert b"function calls" in await first
+        for each in (running, second):
+            await each.stream.aclose()
+        again = await asked(outside, "/debug/pprof/profile", query="seconds=1")
+        await again.stream.aclose()
+        last = await asked(outside, "/debug/pprof/profile", query="seconds=1")
+        assert last.status == 200, "one that never began blocks none"
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("text", ["x", "-1", "0", "nan", "inf", "301"])
+def test_lengths_of_profiles_are_bounded(text):
+    assert ask(Outside(None, Profiles()), "/debug/pprof/profile", query=f"seconds={text}").status == 400

@@ -1,0 +1,230 @@
+"""Peerings, imported nodes and resources from a leader of Consul. Inputs are derived from 1.16.4, not recorded.
+
+After each command `Follower` also checks that a snapshot restores the same rows under the same keys.
+"""
+
+import pytest
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.fsm.apply import Defect
+from pyconsul_agent.state import dropped_data
+from pyconsul_agent.wire.protobuf import bytes_field
+from tests.unit.state.fsm_opaque_support import EAST, S1, S2, S3, S4, A, B, proto
+from tests.unit.state.fsm_snapshot_support import written
+from tests.unit.state.later_support import FEATURES, NATIVE, Follower
+
+DELETED = {4: {1: 1_700_000_000}, 6: 5}
+IDENTITY = {1: "uid", 2: "web", 3: {1: "catalog", 2: "v1", 3: "Service"}, 4: {1: "default", 2: "default", 3: "local"}}
+
+
+def after(*commands, state=None):
+    state = state or Follower()
+    for kind, fields in commands:
+        assert state.apply_bytes(kind, proto(fields)) is None
+    return state
+
+
+def peered():
+    return after((35, {1: EAST, 2: {1: A, 2: {1: S1}}}))
+
+
+def write(resource):
+    return 42, {1: 1, 2: {1: resource}}
+
+
+def lost(state):
+    return [line.partition(": ")[2] for line in dropped_data.findings(state.store) if line.startswith("not applied")]
+
+
+def assert_without_effect(state, apply, *command):
+    before, result = written(state.fsm), apply(*command)
+    assert isinstance(result, RPCError)
+    assert not isinstance(result, Defect)
+    assert written(state.fsm) == before
+
+
+def test_a_new_peering_is_pending_and_keeps_unknown_fields_of_every_wire_type():
+    state, unknown = Follower(), bytes.fromhex("a00107 a9010102030405060708 b2010178 bd0101020304")
+    state.apply_bytes(35, bytes_field(1, proto(EAST) + unknown))
+    assert state.records(35) == [b"\x0a\x24" + A.encode() + b"\x12\x04East\x30\x01\x58\x65\x60\x65" + unknown]
+    assert dropped_data.findings(state.store) == ["kept for snapshots, without effect here: cluster peerings"]
+    assert len(state.warnings) == 1
+
+
+def test_an_update_keeps_state_and_remote_unless_it_has_them_and_drops_the_stream_status():
+    state = after((35, {1: EAST | {6: 3, 7: B, 17: {2: "dc2"}}}), (35, {1: EAST | {13: {1: "web"}, 17: {3: {}}}}))
+    assert state.records(35) == [proto(EAST | {6: 3, 11: 101, 12: 102, 17: {2: "dc2"}})]
+
+
+def test_a_trust_bundle_gives_its_roots_to_the_peering():
+    bundle = {1: "domain", 2: "east", 4: ["a", "b\n"]}
+    state = after((38, {1: {2: "EAST", 4: "old"}}), (38, {1: bundle}), (39, {1: "west"}), state=peered())
+    assert state.records(35, 38) == [
+        proto(EAST | {6: 1, 8: ["a\n", "b\n"], 11: 101, 12: 103}),
+        proto(bundle | {6: 102, 7: 103}),
+    ]
+    assert state.store.index("peering") == state.store.index("peering-trust-bundles") == 103
+
+
+def test_the_active_secret_lasts_until_the_next_one_is_promoted():
+    state = peered()
+    for step, secrets in [
+        ({3: {1: S1, 2: S2}}, {3: {2: S2}}),
+        ({2: {1: S3}}, {2: {1: S3}, 3: {2: S2}}),
+        ({4: {1: S2}}, {2: {1: S3}, 3: {1: S2}}),
+        ({3: {1: S3, 2: S4}}, {3: {1: S2, 2: S4}}),
+        ({4: {1: S4}}, {3: {1: S4}}),
+    ]:
+        assert after((40, {1: A} | step), state=state).records(40) == [proto({1: A} | secrets)]
+
+
+@pytest.mark.parametrize("addresses", [10, 18])
+def test_the_side_that_dials_stores_the_secret_that_it_was_given(addresses):
+    state = after((35, {1: EAST | {addresses: "peer:8503"}, 2: {1: A, 5: {1: S1}}}))
+    assert state.records(40) == [proto({1: A, 3: {1: S1}})]
+
+
+def test_a_peering_from_a_snapshot_is_terminated_and_deleted_without_remains():
+    state = Follower(snapshot=written(after((38, {1: {2: "east"}}), state=peered()).fsm))
+    state.index = 200
+    after((37, {1: A.upper()}), (37, {1: B}), state=state)
+    assert state.records(35, 40) == [proto(EAST | {6: 6, 11: 101, 12: 201}), proto({1: A, 2: {1: S1}})]
+    assert_without_effect(state, state.apply_bytes, 35, proto({1: EAST | {6: 6}}))
+    after((35, {1: EAST | DELETED}), state=state)
+    for kind in (35, 38):
+        assert_without_effect(state, state.apply_bytes, kind, proto({1: EAST}))
+    after((39, {1: "east"}), (36, {1: "east", 2: "default"}), state=state)
+    assert state.records(35, 38, 40) == dropped_data.findings(state.store) == []
+
+
+REFUSED = {
+    "name taken": (35, {1: EAST | {1: B}}),
+    "ID taken": (35, {1: EAST | {2: "west"}}),
+    "no UUID": (35, {1: {1: "b", 2: "west"}}),
+    "no name": (35, {1: {1: B}}),
+    "other side dials": (35, {1: EAST | {10: "peer:8503"}}),
+    "deleting without a time": (35, {1: EAST | {4: {}, 6: 5}}),
+    "created as deleted": (35, {1: {1: B, 2: "west"} | DELETED}),
+    "secret in use": (35, {1: {1: B, 2: "west"}, 2: {1: B, 2: {1: S1}}}),
+    "has not ended": (36, {1: "east"}),
+    "bundle of nobody": (38, {1: {2: "west"}}),
+    "secret of nobody": (40, {1: B, 2: {1: S2}}),
+    "stale exchange": (40, {1: A, 3: {1: S2, 2: S3}}),
+    "nothing pending": (40, {1: A, 4: {1: S2}}),
+    "does not dial": (40, {1: A, 5: {1: S2}}),
+    "resource exists": write({1: IDENTITY}),
+    "resource is missing": write({1: IDENTITY | {2: "db"}, 3: "102"}),
+    "other UID": write({1: IDENTITY | {1: "other"}, 3: "102"}),
+    "stale deletion": (42, {1: 2, 3: {1: IDENTITY, 2: "7"}}),
+}
+
+
+@pytest.mark.parametrize(("kind", "fields"), REFUSED.values(), ids=REFUSED)
+def test_a_committed_command_that_consul_refuses_changes_nothing(kind, fields):
+    state = after(write({1: IDENTITY}), state=peered())
+    assert_without_effect(state, state.apply_bytes, kind, proto(fields))
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (35, {1: EAST, 2: {1: A, 6: {}}}),
+        (35, {1: EAST, 4: 1}),
+        (36, {1: 7}),
+        (42, {1: 3}),
+        write({1: IDENTITY | {5: 1}}),
+    ],
+)
+def test_a_command_that_is_not_wholly_understood_is_named_and_not_applied(kind, fields):
+    state = Follower()
+    state.apply_bytes(kind, proto(fields))
+    [line] = dropped_data.findings(state.store)
+    assert line.startswith(f"not applied since index 101: commands of type {kind} ")
+
+
+def test_the_key_of_a_resource_has_its_letter_case_but_not_the_version_of_its_group():
+    upper, newer = {1: IDENTITY | {2: "Web"}}, {1: IDENTITY | {3: IDENTITY[3] | {2: "v2"}}, 7: {2: "data"}}
+    state = after(write({1: IDENTITY}), write(upper), write(newer | {3: "101"}))
+    assert state.records(42) == [proto(upper | {3: "102"}), proto(newer | {3: "103"})]
+    assert after((42, {1: 2, 3: {1: IDENTITY, 2: "103"}}), state=state).records(42) == [proto(upper | {3: "102"})]
+
+
+NODE = {"PeerName": "east", "Node": "n", "ID": A, "Address": "far"}
+WEB = {"ID": "web1", "Service": "web", "Tags": ["v1"], "Proxy": {"New": 1}, "Connect": {"Native": True}}
+CHECK = {"Node": "n", "CheckID": "c", "ServiceID": "web1"}
+DELETE_NODE = {"Node": {"Verb": "delete", "Node": NODE}}
+
+
+def importing():
+    state = Follower(*FEATURES)
+    assert state.apply(0, NODE | {"Service": WEB, "Checks": [CHECK], "Token": "secret"}) is None
+    return state
+
+
+def indexes(state):
+    table = state.store.tables.index
+    return {key.decode().partition(":")[2]: table.rows[key] for key in table.keys(b"peer.east:")}
+
+
+def test_imported_rows_are_kept_whole_in_the_order_of_a_restore_and_only_changes_are_written():
+    state = importing()
+    state.apply(0, NODE | {"Address": "moved", "Service": WEB, "Check": CHECK})
+    state.apply(0, NODE | {"SkipNodeUpdate": True})
+    rows = state.records(0)
+    assert [(each[b"Address"], each[b"CreateIndex"], each[b"ModifyIndex"]) for each in rows] == [
+        (b"moved", 103, 104)
+    ] * 3
+    service, check = rows[1][b"Service"], rows[2][b"Check"]
+    assert (service[b"Proxy"], service[b"PeerName"], service[b"ModifyIndex"]) == ({b"New": 1}, b"east", 103)
+    assert (check[b"Status"], check[b"ServiceTags"], check[b"ModifyIndex"]) == (b"critical", [b"v1"], 103)
+    moved = dict.fromkeys(["nodes", "node.n", "service.web", "service_kind.typical"], 104)
+    assert indexes(state) == moved | {"services": 103, "checks": 103}
+    assert (lost(state), state.store.tables.nodes.scan(), state.store.index("nodes")) == ([], [], 0)
+    assert b"secret" not in written(importing().fsm)
+
+
+def test_imported_and_local_services_share_the_counter_of_virtual_ips():
+    state = importing()
+    state.apply(0, NODE | {"Service": WEB | {"ID": "web2"}})
+    for service_id, local in (("web1", "web"), ("web2", "db")):
+        state.apply(1, NODE | {"ServiceID": service_id})
+        state.register(local, **NATIVE)
+    assert state.ips("web", "db") == ["240.0.0.2", "240.0.0.1"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "command", "left"),
+    [
+        (1, NODE | {"PeerName": "west"}, 3),
+        (1, NODE | {"CheckID": "C"}, 2),
+        (1, NODE | {"ServiceID": "web1"}, 1),
+        (0, NODE | {"Node": "renamed"}, 1),
+        (1, NODE, 0),
+        (8, {"Ops": [DELETE_NODE]}, 0),
+    ],
+)
+def test_an_imported_row_goes_with_all_that_belongs_to_it(kind, command, left):
+    state = importing()
+    assert state.apply(kind, command) is None
+    assert (len(state.records(0)), "service.web" in indexes(state), lost(state)) == (left, left > 1, [])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"ID": B},
+        {"Check": CHECK | {"ServiceID": "absent"}},
+        {"Check": CHECK | {"Node": "other"}},
+        {"PeerName": "", "Service": WEB | {"PeerName": "east"}},
+    ],
+)
+def test_an_import_that_consul_refuses_changes_nothing(change):
+    state = importing()
+    state.apply(0, NODE | {"Check": {"Node": "n", "CheckID": "serfHealth", "Status": "passing"}})
+    assert_without_effect(state, state.apply, 0, NODE | {"Address": "moved"} | change)
+
+
+def test_another_transaction_on_imported_nodes_is_named_and_not_applied():
+    state = importing()
+    state.apply(8, {"Ops": [DELETE_NODE, {"Node": {"Verb": "set", "Node": NODE}}]})
+    assert (len(state.records(0)), lost(state)) == (3, ["transactions on nodes and services of cluster peers"])

@@ -1,0 +1,66 @@
+"""Commands that set one key (`wire.write_shortcuts`, `state.kv.set_value`) against the full codec and transactions."""
+
+import contextlib
+import random
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from pyconsul_agent.fsm import machine
+from pyconsul_agent.state import kv
+from pyconsul_agent.state.store import CATALOG, KV, Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.structs.requests import KVSRequest
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.write_shortcuts import around_set, set_command
+
+UUID = "11111111-2222-3333-4444-555555555555"
+
+
+def command(op="set", token="", **entry):
+    return b"\x02" + msgpack.encode(KVSRequest(datacenter="dc1", op=op, token=token, dir_ent=DirEntry(**entry)))
+
+
+@pytest.mark.parametrize("token", ["", UUID])
+def test_commands_are_written_as_by_the_general_codec(token):
+    around = around_set(KVSRequest(datacenter="dc1", op="set", token=token))
+    for key in (b"k" * size for size in (1, 31, 32, 255, 256)):
+        for value in (command(key=b"inner"), *(b"\n" * size for size in (0, 1, 31, 32, 255, 256, 60_000))):
+            data = command(token=token, key=key, value=value or None)
+            assert set_command(around, key, value) == data
+    assert around_set(KVSRequest(op="cas")) is None
+    assert around_set(KVSRequest(op="set", dir_ent=DirEntry(session=UUID))) is None
+
+
+def by_transaction(store, index, key, value):
+    with store.begin(index) as txn:
+        kv.put(txn, DirEntry(key=key, value=value))
+
+
+def history(*, general):
+    """All that can be seen of drawn commands: results, rows, indexes, versions, who is woken, what is measured."""
+    store, seen, rng = Store(), [], random.Random(1)
+    fsm = machine.StateMachine(store, lambda: 0.0, measure=lambda *what: seen.append(what))
+    watches = [WatchSet(rows={("kvs", b"a")}), WatchSet(prefixes={("kvs", b"b")}), WatchSet(rows={("index", b"kvs")})]
+    for number, watch in enumerate(watches):
+        store.watchers.register(watch, partial(seen.append, number))
+    with patch.object(kv, "set_value", by_transaction) if general else contextlib.nullcontext():
+        for index in range(2, 2000, 2):
+            key, value = rng.choice((b"a", b"b/c", "é".encode())), rng.choice((None, b"", b"1", b"2"))
+            more = rng.choice([{}] * 5 + [{"flags": 1}, {"lock_index": 1}, {"op": "delete"}, {"op": "cas"}])
+            entry = LogEntry(index=index, type=EntryType.COMMAND, data=command(key=key, value=value, **more))
+            seen.append((fsm.apply(entry), fsm.state_digest(), store.version(KV), store.version(CATALOG)))
+            seen.append(list(store.tables.kvs.index_keys("session")))
+            if index % 20 == 0:
+                with store.begin(index + 1) as txn:
+                    kv.put(txn, DirEntry(key=key, session=UUID, lock_index=1), keep_session=False)
+    return seen
+
+
+def test_a_key_is_set_as_by_a_transaction():
+    with patch.object(kv, "set_value", wraps=kv.set_value) as fast:
+        assert history(general=False) == history(general=True)
+    assert fast.call_count > 300
