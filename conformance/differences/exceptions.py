@@ -220,6 +220,14 @@ def _stays_in_maintenance(found: Difference, steps: Steps) -> bool:
     return found.real == "<absent>" and found.ours["CheckID"] == f"_service_maintenance:{found.ours['ServiceID']}"
 
 
+def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
+    """Consul's index falls when a gateway no longer leads to a service, so its client agent misses that."""
+    ports = {
+        str(step.body["Port"]) for step in steps if '"Kind": "terminating-gateway"' in str(step) and "Port" in step.body
+    }
+    return not found.ours and all(each["Address"].rpartition(":")[2] in ports for each in found.real)
+
+
 PAGE = "reference/differences.md"
 NODE_WRITE = r"/v1/(catalog/register|txn) "
 EXCEPTIONS = [
@@ -228,6 +236,11 @@ EXCEPTIONS = [
         "`X-Consul-Index` can be higher than Consul's in the same cluster.",
         Case(
             r"^index: .* higher$",
+        ),
+        Case(
+            r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$",
+            r"/v1/config.*terminating-gateway",
+            _keeps_an_unlinked_gateway,
         ),
     ),
     Documented(
@@ -261,11 +274,12 @@ EXCEPTIONS = [
             r'/v1/txn .*"(Service|Check)": \{"Verb": "(set|cas)"',
             _is_dropped_field,
         ),
+        Case(r"^state: A:\{s\}\.virtual rows$", r'/v1/txn .*"Native": true', lambda found, _: not found.real),
     ),
     Documented(
         PAGE,
         "Both refuse the request, but we may report another of its faults, or use other words.",
-        Case(r"^status: 403 for 500 .*Cannot delete non"),
+        Case(r"^status: 403 for 500 .*Cannot (delete|modify) non"),
         Case(r"^text: ", holds=_has_other_words),
         Case(r"^answer: \.Errors rows$", r"\(token ", _names_only_unknown_instances),
     ),

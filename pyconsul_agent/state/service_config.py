@@ -10,9 +10,15 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, ServiceName
 from pyconsul_agent.structs.central_config import ANY, TRANSPARENT, Peered, with_gateway_modes
-from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry, UpstreamConfig
+from pyconsul_agent.structs.config_entry import (
+    ProxyConfigEntry,
+    ServiceConfigEntry,
+    UpstreamConfig,
+    WholePassiveHealthCheck,
+)
 from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL, SERVICE_DEFAULTS
 from pyconsul_agent.structs.config_requests import (
     NamedUpstreamConfig,
@@ -53,6 +59,9 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
         return reply
     configs = _upstreams(reader, service, asked, protocol, request.mesh_gateway)
     if is_later:
+        for config in configs.values():
+            if check := config.get("passive_health_check"):
+                config["passive_health_check"] = converted(check, WholePassiveHealthCheck)
         return replace(reply, named_upstream_configs=_named(configs, request, reply))
     always = ANY if request.upstream_service_names is not None else None  # our agents ask in both forms
     local = {key[1]: each for key, each in configs.items() if not key[0] and (each or key == always)}

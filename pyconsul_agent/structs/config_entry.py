@@ -38,6 +38,14 @@ class PassiveHealthCheck(Open):
     base_ejection_time: Duration | None = later("BaseEjectionTime", default=None)
 
 
+class WholePassiveHealthCheck(PassiveHealthCheck):
+    """The form that Consul 1.16 sends inside an upstream's `Config`: unset fields are there, as nil."""
+
+    enforcing_consecutive_5xx: int | None = wire("EnforcingConsecutive5xx", default=None, json_omit=True, bits=32)
+    max_ejection_percent: int | None = wire("MaxEjectionPercent", default=None, json_omit=True, bits=32)
+    base_ejection_time: Duration | None = wire("BaseEjectionTime", default=None, json_omit=True)
+
+
 class UpstreamConfig(Open):
     """Central settings for one upstream of a service, or for all of them."""
 

@@ -47,10 +47,11 @@ def judge_registration(
 
 
 def _changes_node(known: Node, request: RegisterRequest) -> bool:
+    """compat: as in Consul, an empty map differs from none."""
     return (
         (known.id, known.node, known.address) != (request.id, request.node, request.address)
-        or (known.tagged_addresses or {}) != (request.tagged_addresses or {})
-        or (known.meta or {}) != (request.node_meta or {})
+        or known.tagged_addresses != request.tagged_addresses
+        or known.meta != request.node_meta
         or request.locality not in (None, known.locality)
     )
 
