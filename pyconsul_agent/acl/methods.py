@@ -27,9 +27,19 @@ _AUTOPILOT_READ = OPERATOR_READ.refusing("Permission denied: Missing operator:re
 _AUTOPILOT_WRITE = OPERATOR_WRITE.refusing("Permission denied: Missing operator:write permissions")
 
 
+def may_get_key(authorizer: Authorizer, key: bytes) -> bool:
+    """The rule of `KVS.Get`, for the guard and for its shortcut."""
+    return authorizer.key_read(key)
+
+
+def may_set_key(authorizer: Authorizer, key: bytes) -> bool:
+    """The rule of `KVS.Apply` on one key, for the guard and for its shortcut."""
+    return authorizer.key_write(key)
+
+
 def _writes_key(authorizer: Authorizer, request: KVSRequest) -> bool:
     key = request.dir_ent.key
-    return authorizer.key_write_prefix(key) if request.op == "delete-tree" else authorizer.key_write(key)
+    return authorizer.key_write_prefix(key) if request.op == "delete-tree" else may_set_key(authorizer, key)
 
 
 def _reads_asked_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
@@ -192,7 +202,7 @@ METHODS: Mapping[str, Access] = {
     "Internal.ServiceGateways": _SERVICE_READ.viewing(visible),
     "Internal.ServiceTopology": _SERVICE_READ.viewing(visible),
     "KVS.Apply": needs_what("key:write on dir_ent.key, for a tree key:write-prefix", _writes_key),
-    "KVS.Get": needs("key:read", on="key"),
+    "KVS.Get": needs_what("key:read on key", lambda by, request: may_get_key(by, request.key)),
     "KVS.List": _READ_FILTERED,
     "KVS.ListKeys": VALID.judged(_WHOLE_KEYS),
     "KVS.Page": VALID.judged(_WHOLE_KEYS),

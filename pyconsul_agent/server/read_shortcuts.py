@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.methods import may_get_key
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env import inline
@@ -117,7 +118,7 @@ class ServerReads:
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         if self._limiter.limits_reads or not self._dispatcher.answers_reads(stale):
             return None
-        if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not rights.key_read(key)):
+        if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not may_get_key(rights, key)):
             return None
         if stale and not self._raft.leader_address:
             return None

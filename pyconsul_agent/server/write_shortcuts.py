@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.core import Core
@@ -38,7 +39,7 @@ class ServerWrites:
     def propose(self, key: bytes, secret: str, command: bytes, ended: Ended) -> bool:
         extensions = None
         if self._has_acls:
-            if (who := known_caller(self._tokens, secret)) is None or not who.authorizer.key_write(key):
+            if (who := known_caller(self._tokens, secret)) is None or not may_set_key(who.authorizer, key):
                 return False
             extensions = one_piece(actor) if (actor := who.actor) else None
         return self._raft.propose(command, partial(self._ended, ended), extensions)

@@ -181,7 +181,7 @@ MUTANTS = (
     Mutant("shortcut_gives_a_service_another_ttl", "interfaces/dns/direct.py", "config.datacenter, ttl, query.edns", "config.datacenter, ttl + 1, query.edns", "shortcuts"),
     Mutant("shortcut_gives_a_node_another_ttl", "interfaces/dns/node_addresses.py", "owned_record(type_, config.node_ttl_s, address)", "owned_record(type_, config.node_ttl_s + 1, address)", "shortcuts"),
     Mutant("lost_write_acknowledged", "runtime/raft/driver.py", "ended(answer.error or result,", "ended(result,", "writes"),
-    Mutant("plain_write_with_the_right_to_read", "server/write_shortcuts.py", "key_write(key)", "key_read(key)", "writes"),
+    Mutant("plain_write_with_the_right_to_read", "server/write_shortcuts.py", "may_set_key(who.authorizer, key)", "who.authorizer.key_read(key)", "writes"),
     Mutant("plain_write_frees_a_lock", "state/kv.py", "session=old.session, ", "", "writes"),
     # --- the driver and the disk --------------------------------------------------------------------------------
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),

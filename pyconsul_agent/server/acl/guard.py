@@ -1,8 +1,7 @@
 """Enforces ACLs around every RPC endpoint: permissions before it runs, filters on its reply.
 
-Checks that depend on stored rows are made by the endpoints (`server.acl.catalog`, `server.acl.txn`). The fast paths
-that skip the endpoints ask the authorizer themselves: `server.read_shortcuts`, `server.write_shortcuts` and
-`server.catalog_rows`.
+Checks that depend on stored rows are made by the endpoints (`server.acl.catalog`, `server.acl.txn`). The shortcuts,
+which skip the endpoints, call the same rules in `acl.methods` and `acl.visible`.
 
 The dispatcher hands each of its endpoints to a guard, and runs what it gets back. What a method asks of its callers is
 looked up then: one that declares nothing cannot be offered.
@@ -74,7 +73,7 @@ class Guard:
         if access is None:
             raise LookupError(f"{method.name} declares no access")
         if endpoint.judges != (access.looks_at_token and (access.views or bool(access.judges_itself))):
-            raise LookupError(f"{method.name}: who judges is not who is declared to")
+            raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.looks_at_token:
             return _as_actor(run, _TOKENLESS[method.name]) if method.name in _TOKENLESS else run
         tokens, judges, hide = self._tokens, endpoint.judges, access.filter
