@@ -56,7 +56,8 @@ if TYPE_CHECKING:
     )
     from pyconsul_agent.api.events import Event, Events
     from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
-    from pyconsul_agent.api.kv import KV, Entry
+    from pyconsul_agent.api.kv import KV
+    from pyconsul_agent.api.kv_calls import Entry
     from pyconsul_agent.api.locks import Lock
     from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
     from pyconsul_agent.api.operations import Awaited, Blocking
@@ -113,7 +114,8 @@ _NAMES = {
     ),
     "api.events": "Event Events",
     "api.health": "Health HealthCheck Instance Node ServiceInfo Status",
-    "api.kv": "KV Entry",
+    "api.kv": "KV",
+    "api.kv_calls": "Entry",
     "api.locks": "Lock",
     "api.mesh": "CA ConfigEntries Intention Intentions Leaf Root",
     "api.operations": "Awaited Blocking",

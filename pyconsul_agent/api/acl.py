@@ -27,7 +27,7 @@ from pyconsul_agent.api.calls import (
 )
 from pyconsul_agent.api.durations import Duration, duration_text, seconds_of
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import Document, document, many, one, optional
+from pyconsul_agent.api.rows import Document, Reader, document, many, one, optional
 
 T = TypeVar("T")
 
@@ -86,7 +86,7 @@ class ACL(Group[M]):
             raise ValueError("a token with a ttl of 0 would never expire")
         shared, body = _granted(options, Roles=_links("roles", roles), Local=local)
         expiry = {} if ttl is None else {"ExpirationTTL": duration_text(ttl)}
-        return writing("PUT", f"{ACL_PATH}/token", one(Token), shared, {**body, **expiry})
+        return storing("token", None, one(Token), shared, {**body, **expiry})
 
     @operation
     def replace_token(
@@ -94,7 +94,7 @@ class ACL(Group[M]):
     ) -> Call[Token]:
         """Give a token other rights. Its secret and expiry stay, and `local` must be as it was."""
         granted = _granted(options, Roles=_links("roles", roles), Local=local)
-        return writing("PUT", f"{ACL_PATH}/token/{escaped(accessor)}", one(Token), *granted)
+        return storing("token", accessor, one(Token), *granted)
 
     @operation
     def clone_token(self, accessor: str, *, description: str = "", **options: Unpack[Options]) -> Call[Token]:
@@ -105,12 +105,12 @@ class ACL(Group[M]):
     @operation
     def delete_token(self, accessor: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a token."""
-        return _removal("token", accessor, options)
+        return removal("token", accessor, options)
 
     @operation
     def token(self, accessor: str, **options: Unpack[ReadOptions]) -> Call[Token | None]:
         """One token."""
-        return _lookup(f"{ACL_PATH}/token/{escaped(accessor)}", Token, options)
+        return lookup("token", accessor, optional(Token), options)
 
     @operation
     def own_token(self, **options: Unpack[ReadOptions]) -> Call[Token]:
@@ -134,7 +134,7 @@ class ACL(Group[M]):
     ) -> Call[Policy]:  # fmt: skip
         """A new policy; `rules` are HCL or JSON."""
         body = _policy(name, rules, description, datacenters)
-        return writing("PUT", f"{ACL_PATH}/policy", one(Policy), options, body)
+        return storing("policy", None, one(Policy), options, body)
 
     @operation
     def replace_policy(
@@ -143,17 +143,17 @@ class ACL(Group[M]):
     ) -> Call[Policy]:  # fmt: skip
         """Set a policy anew."""
         body = _policy(name, rules, description, datacenters)
-        return writing("PUT", f"{ACL_PATH}/policy/{escaped(id)}", one(Policy), options, body)
+        return storing("policy", id, one(Policy), options, body)
 
     @operation
     def delete_policy(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a policy."""
-        return _removal("policy", id, options)
+        return removal("policy", id, options)
 
     @operation
     def policy(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Call[Policy | None]:
         """One policy."""
-        return _lookup(_path("policy", name_or_id), Policy, options)
+        return lookup("policy", name_or_id, optional(Policy), options, by_name=not UUID.fullmatch(name_or_id))
 
     @operation
     def policies(self, **options: Unpack[ReadOptions]) -> Call[list[Policy]]:
@@ -176,22 +176,22 @@ class ACL(Group[M]):
     @operation
     def create_role(self, name: str, **options: Unpack[Grants]) -> Call[Role]:
         """A new role."""
-        return writing("PUT", f"{ACL_PATH}/role", one(Role), *_granted(options, Name=name))
+        return storing("role", None, one(Role), *_granted(options, Name=name))
 
     @operation
     def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Call[Role]:
         """Set a role anew."""
-        return writing("PUT", f"{ACL_PATH}/role/{escaped(id)}", one(Role), *_granted(options, Name=name))
+        return storing("role", id, one(Role), *_granted(options, Name=name))
 
     @operation
     def delete_role(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a role."""
-        return _removal("role", id, options)
+        return removal("role", id, options)
 
     @operation
     def role(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Call[Role | None]:
         """One role."""
-        return _lookup(_path("role", name_or_id), Role, options)
+        return lookup("role", name_or_id, optional(Role), options, by_name=not UUID.fullmatch(name_or_id))
 
     @operation
     def roles(self, **options: Unpack[ReadOptions]) -> Call[list[Role]]:
@@ -207,7 +207,7 @@ class ACL(Group[M]):
     ) -> Call[AuthMethod]:  # fmt: skip
         """A new auth method of a type such as "jwt" or "kubernetes"; `config` and `extra` have Consul's names."""
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
-        return writing("PUT", f"{ACL_PATH}/auth-method", one(AuthMethod), options, body)
+        return storing("auth-method", None, one(AuthMethod), options, body)
 
     @operation
     def replace_auth_method(
@@ -216,17 +216,17 @@ class ACL(Group[M]):
     ) -> Call[AuthMethod]:  # fmt: skip
         """Set an auth method anew."""
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
-        return writing("PUT", f"{ACL_PATH}/auth-method/{escaped(name)}", one(AuthMethod), options, body)
+        return storing("auth-method", name, one(AuthMethod), options, body)
 
     @operation
     def delete_auth_method(self, name: str, **options: Unpack[Options]) -> Call[None]:
         """Remove an auth method with its binding rules and tokens."""
-        return _removal("auth-method", name, options)
+        return removal("auth-method", name, options)
 
     @operation
     def auth_method(self, name: str, **options: Unpack[ReadOptions]) -> Call[AuthMethod | None]:
         """One auth method."""
-        return _lookup(f"{ACL_PATH}/auth-method/{escaped(name)}", AuthMethod, options)
+        return lookup("auth-method", name, optional(AuthMethod), options)
 
     @operation
     def auth_methods(self, **options: Unpack[ReadOptions]) -> Call[list[AuthMethod]]:
@@ -240,7 +240,7 @@ class ACL(Group[M]):
     ) -> Call[BindingRule]:  # fmt: skip
         """A new rule: logins by `method` that match `selector` get this identity, role or policy."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
-        return writing("PUT", f"{ACL_PATH}/binding-rule", one(BindingRule), options, body)
+        return storing("binding-rule", None, one(BindingRule), options, body)
 
     @operation
     def replace_binding_rule(
@@ -249,17 +249,17 @@ class ACL(Group[M]):
     ) -> Call[BindingRule]:  # fmt: skip
         """Set a binding rule anew."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
-        return writing("PUT", f"{ACL_PATH}/binding-rule/{escaped(id)}", one(BindingRule), options, body)
+        return storing("binding-rule", id, one(BindingRule), options, body)
 
     @operation
     def delete_binding_rule(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a binding rule."""
-        return _removal("binding-rule", id, options)
+        return removal("binding-rule", id, options)
 
     @operation
     def binding_rule(self, id: str, **options: Unpack[ReadOptions]) -> Call[BindingRule | None]:
         """One binding rule."""
-        return _lookup(f"{ACL_PATH}/binding-rule/{escaped(id)}", BindingRule, options)
+        return lookup("binding-rule", id, optional(BindingRule), options)
 
     @operation
     def binding_rules(self, method: str = "", **options: Unpack[ReadOptions]) -> Call[list[BindingRule]]:
@@ -267,18 +267,20 @@ class ACL(Group[M]):
         return reading(f"{ACL_PATH}/binding-rules", many(BindingRule), options, {"authmethod": method})
 
 
-def _path(kind: str, name_or_id: str) -> str:
-    return f"{ACL_PATH}/{kind}/{'' if UUID.fullmatch(name_or_id) else 'name/'}{escaped(name_or_id)}"
+def storing(kind: str, id: str | None, read: Reader[T], options: Options, body: Any = None) -> Call[T]:
+    """The write of a "token", "policy", "role", "auth-method" or "binding-rule": a new one unless it has an `id`."""
+    return writing("PUT", f"{ACL_PATH}/{kind}" + ("" if id is None else f"/{escaped(id)}"), read, options, body)
 
 
-def _lookup(path: str, kind: type[T], options: ReadOptions) -> Call[T | None]:
-    call = reading(path, optional(kind), options, accepted=MISSING)
+def lookup(kind: str, key: str, read: Reader[T], options: ReadOptions, *, by_name: bool = False) -> Call[T]:
+    """The read of one such object."""
+    call = reading(f"{ACL_PATH}/{kind}/{'name/' * by_name}{escaped(key)}", read, options, accepted=MISSING)
     call.is_acl_lookup = True
     return call
 
 
-def _removal(kind: str, id: str, options: Options) -> Call[None]:
-    """Later Consuls answer 404 for one that is not there."""
+def removal(kind: str, id: str, options: Options) -> Call[None]:
+    """Its deletion. Later Consuls answer 404 for one that is not there."""
     call = command("DELETE", f"{ACL_PATH}/{kind}/{escaped(id)}", options)
     call.accepted = MISSING
     return call

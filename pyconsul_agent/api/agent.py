@@ -69,7 +69,7 @@ class LocalAgent(Group[M]):
         if definition["ID"]:
             escaped(definition["ID"])  # an ID that could not be deregistered is refused now
         body = {**definition, **check_definitions(checks), **(extra or {})}
-        return command("PUT", f"{AGENT}/service/register", options, body, {"replace-existing-checks": True})
+        return registering(options, body).with_query({"replace-existing-checks": True})
 
     @operation
     def deregister(self, id: str, **options: Unpack[Options]) -> Call[None]:
@@ -214,6 +214,11 @@ def _definition(check: Check) -> Document:
     if not isinstance(check, Check):
         raise TypeError(f"a check is Check.http(url), Check({{...}}) or the like, not {type(check).__name__}")
     return check.definition
+
+
+def registering(options: Options, definition: Document | None = None) -> Call[None]:
+    """The registration of a service."""
+    return command("PUT", f"{AGENT}/service/register", options, definition)
 
 
 def removal(kind: str, id: str, options: Options) -> Call[None]:

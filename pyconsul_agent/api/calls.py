@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, Generic, SupportsIndex, TypedDict, TypeVar
 from urllib.parse import quote, urlencode
 
 from pyconsul_agent.api.connection import checked_token
@@ -76,6 +76,14 @@ class Call(Generic[T]):
     def target(self, **more: str | int) -> str:
         """Path and query for the request line."""
         return target_of(self.path, {**self.query, **more})
+
+    def with_query(self, more: Query) -> Call[T]:
+        """The same call with further parameters."""
+        return replace(self, query={**self.query, **more})
+
+    def with_body(self, document: Any) -> Call[T]:
+        """The same call with a user's JSON as its body, unchecked and with the fields that we do not know."""
+        return replace(self, body=json.dumps(document).encode())
 
     def result(self, reply: Reply) -> T:
         """What the answer says. Raises APIError."""
@@ -201,8 +209,16 @@ def given(**fields: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value}
 
 
+class Unchecked(str):
+    """A name that `escaped` does not judge, for a caller that wants the agent's own refusal."""
+
+    __slots__ = ()
+
+
 def escaped(name: str) -> str:
     """A name as one part of a path, slashes included. Raises ValueError for one that would not arrive as written."""
+    if isinstance(name, Unchecked):
+        return quote(name, safe="")
     if not isinstance(name, str):
         raise TypeError(f"a name is str, not {type(name).__name__}")
     if not name:
@@ -224,3 +240,19 @@ def listed(what: str, names: Sequence[str]) -> list[str]:
     if isinstance(names, str):
         raise TypeError(f"{what} are a list: [{names!r}]")
     return list(names)
+
+
+def checked_index(cas: int | None) -> int | None:
+    """Raises TypeError also for what would be left out of the query, which makes a write unconditional."""
+    return None if cas is None else unsigned("cas", cas)
+
+
+def unsigned(name: str, number: int | str) -> int:
+    """An index or flags, also as the digits of a header. Raises TypeError and ValueError."""
+    if isinstance(number, str) and number.isdecimal():
+        number = int(number)
+    if isinstance(number, bool) or not isinstance(number, SupportsIndex):
+        raise TypeError(f"{name} is {'an int' if name == 'flags' else 'an index, as `entry.index` is'}: {number!r}")
+    if not 0 <= number < 2**64:
+        raise ValueError(f"{name} is between 0 and 2**64 - 1: {number}")
+    return int(number)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.api.agent import LocalAgent, check_definitions, service_definition
 from pyconsul_agent.api.caller import BlockingCaller, Caller
-from pyconsul_agent.api.calls import MISSING, Call, Options, Query, ReadOptions, encoded, escaped, reading
+from pyconsul_agent.api.calls import MISSING, Call, Options, Query, ReadOptions, encoded, escaped, reading, unsigned
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Follower, read_changes
 from pyconsul_agent.api.checks import Check
@@ -16,7 +16,8 @@ from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.api.health import Health, Instance, read_instances
 from pyconsul_agent.api.holds import LockHold, Terms
-from pyconsul_agent.api.kv import KV, KV_PATH, BlockingKV, Entry, unsigned
+from pyconsul_agent.api.kv import KV, BlockingKV
+from pyconsul_agent.api.kv_calls import KV_PATH, Entry
 from pyconsul_agent.api.locks import BlockingLock, Lock
 from pyconsul_agent.api.mesh import CA, ConfigEntries, Intentions
 from pyconsul_agent.api.operations import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.api.extras import extra
-from pyconsul_agent.api.kv import Entry
+from pyconsul_agent.api.kv_calls import Entry
 from pyconsul_agent.errors import ConfigError
 
 with extra("settings", "pydantic_settings"):

@@ -30,7 +30,7 @@ from pyconsul_agent.api.errors import (
     RequestTimeout,
     is_passing,
 )
-from pyconsul_agent.api.kv import KV_PATH, Entry, delete_key, write_key
+from pyconsul_agent.api.kv_calls import KV_PATH, Entry, delete_key, write_key
 from pyconsul_agent.api.rows import id_of, many
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
 from pyconsul_agent.api.transport import JITTER

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, Unpack, cast
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from pyconsul_agent.api.calls import (
     MISSING,
@@ -14,38 +12,29 @@ from pyconsul_agent.api.calls import (
     Options,
     Query,
     ReadOptions,
-    body_of,
-    command,
-    encoded,
+    checked_index,
     escaped,
     reading,
-    writing,
+    unsigned,
 )
 from pyconsul_agent.api.changes import Rollback, Version, forget_values, roll_back_tree, version_at, versions
-from pyconsul_agent.api.errors import LockConflict, NotFound, refusal
+from pyconsul_agent.api.errors import LockConflict, NotFound
+from pyconsul_agent.api.kv_calls import (
+    KV_PATH,
+    Entry,
+    delete_key,
+    delete_tree,
+    read_any_key,
+    read_key,
+    read_names,
+    read_tree,
+    replace_any_key,
+    write_key,
+)
 from pyconsul_agent.api.operations import Blocking, Group, M, operation, procedure, watching
-from pyconsul_agent.api.rows import first, go, many, one
+from pyconsul_agent.api.rows import first
 
 T = TypeVar("T")
-
-KV_PATH = "/v1/kv/"
-TXN = "/v1/txn"
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """A key with all that Consul knows of it. `index` is what `put(..., cas=)` takes."""
-
-    key: str
-    value: bytes
-    index: int = field(metadata=go("ModifyIndex"))
-    flags: int = 0
-    session: str = ""
-
-    @property
-    def text(self) -> str:
-        """The value as text. Raises UnicodeDecodeError when it is none."""
-        return self.value.decode()
 
 
 class KV(Group[M]):
@@ -79,13 +68,12 @@ class KV(Group[M]):
         **options: Unpack[ReadOptions],
     ) -> Call[list[str]]:
         """The names that begin with `prefix`; with a `separator` only up to its next occurrence, as folders."""
-        call = reading(_tree(prefix), many(str), options, {"keys": True, "separator": separator}, accepted=MISSING)
-        return _paged(call, limit, after, str)
+        return _paged(read_names(prefix, separator, options), limit, after, str)
 
     @procedure
     async def history(self, key: str, *, limit: int = 100, **options: Unpack[ReadOptions]) -> list[Version]:
         """The last `limit` versions of `key`, oldest first. Earlier values are kept under `history.kv_prefixes`."""
-        entry = await self._caller.perform(_read_any_key(key, options))
+        entry = await self._caller.perform(read_any_key(key, options))
         known = {each.index: each for each in await versions(self._caller, key, _count(limit), 0, options)}
         if entry is not None:
             listed = known.get(entry.index) or Version(entry.index, None, None, entry.flags)
@@ -100,7 +88,7 @@ class KV(Group[M]):
         Raises LockConflict for a key that a session holds.
         """
         index, cas, reads = unsigned("index", index), checked_index(cas), cast("ReadOptions", options)
-        entry = await self._caller.perform(_read_any_key(key, reads))
+        entry = await self._caller.perform(read_any_key(key, reads))
         present = 0 if entry is None else entry.index
         if cas not in (None, present):
             return False
@@ -112,10 +100,10 @@ class KV(Group[M]):
         if version is None:
             raise NotFound(f"the journal has no version {index} of {key!r}")
         if version.deleted:
-            return entry is None or await self._caller.perform(_replace_any_key(key, present, None, 0, options))
+            return entry is None or await self._caller.perform(replace_any_key(key, present, None, 0, options))
         if version.value is None:
             raise NotFound(f"the value of version {index} of {key!r} is not kept (see history.kv_prefixes)")
-        return await self._caller.perform(_replace_any_key(key, present, version.value, version.flags, options))
+        return await self._caller.perform(replace_any_key(key, present, version.value, version.flags, options))
 
     @operation
     def rollback_tree(
@@ -171,7 +159,7 @@ class KV(Group[M]):
     @operation
     def clear(self, prefix: str = "", **options: Unpack[Options]) -> Call[None]:
         """Remove every key that begins with `prefix`."""
-        return command("DELETE", _tree(prefix), options, query={"recurse": True})
+        return delete_tree(prefix, options)
 
     @watching
     def watch(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:
@@ -197,80 +185,6 @@ class BlockingKV(_BlockingKV, blocking=True):
     """The same for code with asyncio. Only that of a `sync.Agent` has it."""
 
 
-def read_key(key: str, options: ReadOptions) -> Call[Entry | None]:
-    """The read of one key."""
-    return reading(KV_PATH + escaped(key), first(Entry), options, accepted=MISSING)
-
-
-def read_tree(prefix: str, options: ReadOptions) -> Call[list[Entry]]:
-    """The read of all keys below a prefix."""
-    return reading(_tree(prefix or ""), many(Entry), options, {"recurse": True}, accepted=MISSING)
-
-
-def write_key(key: str, value: str | bytes, flags: int, options: Options, **condition: str | int | None) -> Call[bool]:
-    """The write of one key, with at most one of `cas`, `acquire` and `release`."""
-    query = {"flags": unsigned("flags", flags or 0) or None, **condition}
-    return writing("PUT", KV_PATH + escaped(key), one(bool), options, encoded(value), query)
-
-
-def delete_key(key: str, cas: int | None, options: Options) -> Call[bool]:
-    """The removal of one key."""
-    return writing("DELETE", KV_PATH + escaped(key), one(bool), options, query={"cas": checked_index(cas)})
-
-
-def _fits_a_path(key: str) -> bool:
-    """Whether `/v1/kv/` reaches it. Only transactions reach a key with `//`, or with `.` or `..` between slashes."""
-    return not isinstance(key, str) or not ("//" in f"/{key}" or {".", ".."} & set(key.split("/")))
-
-
-def _read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
-    if _fits_a_path(key):
-        return read_key(key, options)
-    call = reading(TXN, _found, options, accepted=(HTTPStatus.CONFLICT,))
-    return replace(call, method="PUT", body=body_of([{"KV": {"Verb": "get", "Key": key}}]))
-
-
-def _found(answer: Any) -> Entry | None:
-    """The result of a transaction that gets one key, which fails if there is none."""
-    _raise_unless(answer, "doesn't exist")
-    return first(Entry)([result["KV"] for result in answer["Results"] or ()])
-
-
-def _replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options: Options) -> Call[bool]:
-    """Set a key, or without `value` remove it, if its index is `cas`."""
-    if _fits_a_path(key):
-        return delete_key(key, cas, options) if value is None else write_key(key, value, flags, options, cas=cas)
-    change = {"Verb": "delete-cas"} if value is None else {"Verb": "cas", "Value": b64encode(value).decode()}
-    steps = [{"KV": {**change, "Key": key, "Index": cas, "Flags": flags}}]
-    call = writing("PUT", TXN, lambda answer: not _raise_unless(answer, "index is stale"), options, steps)
-    return replace(call, accepted=(HTTPStatus.CONFLICT,))
-
-
-def _raise_unless(answer: Any, expected: str) -> bool:
-    """Whether a transaction has failed for the `expected` reason. Raises APIError for any other."""
-    why = "".join(error["What"] for error in answer["Errors"] or ())
-    if why and not why.endswith(expected):
-        status = HTTPStatus.FORBIDDEN if "Permission denied" in why else HTTPStatus.CONFLICT
-        raise refusal("PUT", TXN, status, why.encode())
-    return bool(why)
-
-
-def checked_index(cas: int | None) -> int | None:
-    """Raises TypeError also for what would be left out of the query, which makes a write unconditional."""
-    return None if cas is None else unsigned("cas", cas)
-
-
-def unsigned(name: str, number: int | str) -> int:
-    """An index or flags, also as the digits of a header. Raises TypeError and ValueError."""
-    if isinstance(number, str) and number.isdecimal():
-        number = int(number)
-    if isinstance(number, bool) or not isinstance(number, SupportsIndex):
-        raise TypeError(f"{name} is {'an int' if name == 'flags' else 'an index, as `entry.index` is'}: {number!r}")
-    if not 0 <= number < 2**64:
-        raise ValueError(f"{name} is between 0 and 2**64 - 1: {number}")
-    return int(number)
-
-
 def _count(limit: int) -> int:
     if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
         raise ValueError(f"limit is a number above 0: {limit!r}")
@@ -283,10 +197,6 @@ def _paged(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T
         return call
     query, read = {**call.query, "limit": None if limit is None else _count(limit), "after": after}, call.read
     return replace(call, query=query, read=lambda rows: [row for row in read(rows) if name(row) > after][:limit])
-
-
-def _tree(prefix: str) -> str:
-    return KV_PATH if prefix == "" else KV_PATH + escaped(prefix)
 
 
 def _named(session: str) -> str:

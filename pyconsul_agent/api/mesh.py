@@ -7,10 +7,21 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, Unpack, cast
 
-from pyconsul_agent.api.calls import MISSING, Call, Options, ReadOptions, command, escaped, given, reading, writing
+from pyconsul_agent.api.calls import (
+    MISSING,
+    Call,
+    Options,
+    ReadOptions,
+    checked_index,
+    command,
+    escaped,
+    given,
+    reading,
+    unsigned,
+    writing,
+)
 from pyconsul_agent.api.changes import ConfigVersion, config_versions
 from pyconsul_agent.api.errors import NotFound
-from pyconsul_agent.api.kv import checked_index, unsigned
 from pyconsul_agent.api.operations import Group, M, operation, procedure
 from pyconsul_agent.api.rows import Document, document, documents, go, many, one, optional
 

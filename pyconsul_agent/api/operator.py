@@ -7,8 +7,17 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Unpack
 
-from pyconsul_agent.api.calls import MISSING, Call, Options, ReadOptions, command, escaped, reading, writing
-from pyconsul_agent.api.kv import checked_index
+from pyconsul_agent.api.calls import (
+    MISSING,
+    Call,
+    Options,
+    ReadOptions,
+    checked_index,
+    command,
+    escaped,
+    reading,
+    writing,
+)
 from pyconsul_agent.api.operations import Group, M, operation
 from pyconsul_agent.api.rows import Document, document, documents, many, one
 

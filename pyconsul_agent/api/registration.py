@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
-from pyconsul_agent.api.agent import AGENT, check_update, removal
+from pyconsul_agent.api.agent import check_update, registering, removal
 from pyconsul_agent.api.caller import LOG, Background, BlockingCaller, Caller, finish
-from pyconsul_agent.api.calls import command, escaped
+from pyconsul_agent.api.calls import escaped
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import APIError, NotFound, RequestFailed
@@ -85,7 +85,7 @@ class _Registered:
 
     async def _register(self, caller: Caller, timeout_s: float | None = None) -> None:
         body = {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
-        await caller.perform(command("PUT", f"{AGENT}/service/register", {"timeout": timeout_s}, body))
+        await caller.perform(registering({"timeout": timeout_s}, body))
 
     async def _renew(self, caller: Caller, timeout_s: float | None = None) -> None:
         """Send the status; again if another was set meanwhile, whose own update this one may have overtaken."""

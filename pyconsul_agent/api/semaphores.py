@@ -14,7 +14,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call, Options
 from pyconsul_agent.api.errors import LockConflict
 from pyconsul_agent.api.holds import Hold, Terms
-from pyconsul_agent.api.kv import Entry, delete_key, read_tree, write_key
+from pyconsul_agent.api.kv_calls import Entry, delete_key, read_tree, write_key
 from pyconsul_agent.api.shielding import perform_idempotent
 
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import AGENT, check_update, removal, service_definition
+from pyconsul_agent.api.agent import check_update, registering, removal, service_definition
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import command
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.health import STATUSES, Instance, Status, checked_status, read_instances
@@ -90,6 +89,6 @@ async def register(
     fields = judged.definition if isinstance(judged, Check) else dict(judged)
     document = service_definition(name, port, address, service.id, tags, meta)
     document["Check"] = {"Status": checked_status(status), **fields, "CheckID": f"service:{service.id}"}
-    await caller.perform(command("PUT", f"{AGENT}/service/register", {}, document))
+    await caller.perform(registering({}, document))
     await service.until(*([status] if check is None else STATUSES))
     return service

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Self
 
-from pyconsul_agent.api.calls import Call, Options, encoded, given, writing
+from pyconsul_agent.api.calls import Call, Options, checked_index, encoded, given, unsigned, writing
 from pyconsul_agent.api.errors import PermissionDenied, TransactionFailed
 from pyconsul_agent.api.health import HealthCheck, Node, ServiceInfo
-from pyconsul_agent.api.kv import TXN, Entry, checked_index, unsigned
+from pyconsul_agent.api.kv_calls import TXN, Entry
 from pyconsul_agent.api.rows import Document, frozen, many, one
 
 _RESULTS: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, "Check": HealthCheck}

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-import json
 from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent, registering
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.errors import ConfigError
@@ -33,7 +33,7 @@ def kind_of(context: Context) -> str:
 def only_one(api: API, kind: str, name: str) -> str:
     """The ID of the agent's gateway of this kind and, if given, name."""
     try:
-        services = api.get("/v1/agent/services").expect_ok().json()
+        services = api.json(call(LocalAgent.services))
     except APIError as error:
         raise ValueError(f"Failed looking up {kind} instances: {error}") from None
     found = [each["ID"] for each in services.values() if each.get("Kind") == kind and name in ("", each["Service"])]
@@ -65,7 +65,7 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     if binding := _binding(context, lan["Address"], wan["Address"]):
         service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **binding}}
     try:
-        api.put("/v1/agent/service/register", body=json.dumps(service).encode()).expect_ok()
+        api.body(registering({}, service))
     except APIError as error:
         raise ValueError(f'Error registering service "{name}": {error}') from None
     if not context.on("bootstrap"):

@@ -7,8 +7,9 @@ import ssl
 from typing import Any
 from urllib.parse import urlsplit
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.http_api import API, APIError, load_authorities
+from pyconsul_agent.cli.http_api import API, APIError, call, load_authorities
 from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.record import Record
 from pyconsul_agent.xds.bootstrap import parse_address
@@ -57,7 +58,7 @@ def _setting(context: Context, flag: str, variable: str) -> str:
 
 
 def _ports(api: API) -> _Ports:
-    agent = api.get("/v1/agent/self").expect_ok().json()
+    agent = api.json(call(LocalAgent.info))
     plain, secure = (agent["DebugConfig"].get(key) or [] for key in ("GRPCAddrs", "GRPCTLSAddrs"))
     return _Ports(plain, secure, bool(secure) or "Ports" in (agent.get("xDS") or ()))
 

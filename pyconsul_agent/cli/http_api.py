@@ -1,39 +1,45 @@
-"""The client as commands use it: the blocking transport of `api`, with the flags and the texts of Consul's commands.
+"""Performs the calls of `api` for commands: with the settings of their flags, and the error texts of Consul's CLI.
 
+A command makes a call with `call(LocalAgent.members, wan=True)`, and gets the JSON of its answer as it came.
 Errors carry the texts of Consul's Go client, because scripts match on them: `Get "http://127.0.0.1:8500/v1/...":
 dial tcp 127.0.0.1:8500: connect: connection refused`, `Unexpected response code: 403 (Permission denied)`.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import errno
 import http.client
 import json
 import os
 import socket
 import ssl
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from typing import Any, TextIO
-from urllib.parse import quote, quote_plus, urlencode
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, ParamSpec, TextIO
+from urllib.parse import quote, unquote, urlencode
 
 from pyconsul_agent.api import errors
+from pyconsul_agent.api.calls import Call, Query, Unchecked
 from pyconsul_agent.api.connection import BadVariable, Connection, from_environment
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import Reply, index_of
-from pyconsul_agent.api.transports.blocking import FAILURES, HTTPTransport, Readable
+from pyconsul_agent.api.transport import Reply, reply_of
+from pyconsul_agent.api.transports.blocking import FAILURES, PIECE_BYTES, HTTPTransport, Readable
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.errors import ConfigError, ConsulError
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
+P = ParamSpec("P")
+
 ERROR_BODY_BYTES_MAX = 64 * 1024
-PIECE_BYTES = 64 * 1024
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
-Query = Mapping[str, str | Sequence[str]]
+_TRUE = {"keys": "", "recurse": "", "stale": "", "global": "", "wan": "1", "prune": "1", "passing": "1"}
+"""How Go's client writes the flags of a query that it does not write as "true". Errors show the URL."""
+_SENT_EMPTY = {"separator", "segment", "loglevel", "reason", "source", "destination", "name"}
+"""Parameters that it sends also without a value."""
 
 
 class APIError(Exception):
@@ -44,53 +50,25 @@ class APIError(Exception):
         self.status = status
 
 
-class Response(Record):
-    """An answer, whatever its status. `index` is its X-Consul-Index, 0 without one."""
+def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.args, **named: P.kwargs) -> Call[Any]:
+    """The call of an operation, or of a function that makes one. Names go as typed: the agent judges them."""
 
-    status: int
-    body: bytes
-    index: int = 0
+    def unchecked(value: object) -> object:
+        return Unchecked(value) if isinstance(value, str) else value
 
-    def json(self) -> Any:
-        """The body decoded. Raises APIError."""
-        try:
-            return json.loads(self.body)
-        except ValueError as error:
-            raise APIError(f"invalid JSON in response: {error}") from None
-
-    def expect_ok(self) -> Response:
-        """Itself, or APIError for any status but 200."""
-        if self.status != 200:
-            raise APIError(_unexpected(self.status, self.body), self.status)
-        return self
+    build: Callable[..., Any] = partial(make.__wrapped__, None) if hasattr(make, "__wrapped__") else make
+    made: Call[Any] = build(*map(unchecked, values), **{name: unchecked(value) for name, value in named.items()})
+    return made
 
 
-class Download:
-    """An answer whose body comes in pieces."""
-
-    def __init__(self, answer: http.client.HTTPResponse) -> None:
-        self._answer = answer
-
-    def header(self, name: str) -> str:
-        """A header, empty if absent."""
-        return self._answer.getheader(name) or ""
-
-    def pieces(self) -> Iterator[bytes]:
-        """The body. Raises APIError when it ends early."""
-        try:
-            while piece := self._answer.read(PIECE_BYTES):
-                yield piece
-        except (OSError, http.client.HTTPException):
-            raise APIError("unexpected EOF") from None
-
-
-class API(Record):
-    """Where requests go and what they carry. Commands wait for an answer without a time-out."""
+@dataclass(frozen=True)
+class API:
+    """Where calls go and what they carry. Commands wait for an answer without a time-out."""
 
     connection: Connection
-    shared_query: Mapping[str, str]
+    shared_query: Query
     timeout_s: float | None = None
-    """For each `get`, of a command that must end even if the agent hangs."""
+    """For each read, of a command that must end even if the agent hangs."""
 
     @property
     def scheme(self) -> str:
@@ -105,78 +83,61 @@ class API(Record):
     def with_token(self, token: str) -> API:
         """The same client with another token. Raises SetupError."""
         with _setting_up():
-            return replace(self, connection=dataclasses.replace(self.connection, token=token))
+            return replace(self, connection=replace(self.connection, token=token))
 
-    def url(self, path: str, query: Query | None = None) -> str:
-        """The full URL as the Go client prints it; query sorted by key."""
-        return f"{self.scheme}://{self.host}{self._target(path, query)}"
+    def url(self, call: Call[Any]) -> str:
+        """The full URL as Go's client prints it."""
+        return f"{self.scheme}://{self.host}{self.target(call)}"
 
-    def get(
-        self, path: str, query: Query | None = None, *, progress: Callable[[int], object] | None = None
-    ) -> Response:
-        """GET; any status."""
-        if self.timeout_s is None:
-            return self.request("GET", path, query, progress=progress)
-        transport = HTTPTransport(self.connection, idle_max=0)
+    def reply(self, call: Call[Any], file: Readable | None = None) -> Reply:
+        """The answer, whatever its status. `file` is a body of any size. Raises APIError."""
+        if self.timeout_s is None or call.method != "GET":
+            with self._exchange(call, file) as answer:
+                return reply_of(answer.status, answer.getheader, answer.read())
         try:
-            reply = transport.send("GET", self._target(path, query), timeout=self.timeout_s)
+            return HTTPTransport(self.connection, idle_max=0).send("GET", self.target(call), timeout=self.timeout_s)
         except errors.RequestTimeout:
-            raise APIError(f'Get "{self.url(path, query)}": no answer in {self.timeout_s:g} s') from None
+            raise APIError(f'Get "{self.url(call)}": no answer in {self.timeout_s:g} s') from None
         except errors.NoAnswer as error:
             raise APIError(self.explain(error)) from None
-        return Response(reply.status, reply.body)
 
-    def put(self, path: str, query: Query | None = None, body: bytes | None = None) -> Response:
-        """PUT; any status."""
-        return self.request("PUT", path, query, body)
+    def body(self, call: Call[Any], file: Readable | None = None) -> bytes:
+        """The body of the answer. Raises APIError, also for any status but 200."""
+        return expect_ok(self.reply(call, file)).body
 
-    def request(
-        self,
-        method: str,
-        path: str,
-        query: Query | None = None,
-        body: bytes | None = None,
-        *,
-        progress: Callable[[int], object] | None = None,
-    ) -> Response:
-        """One request. Raises APIError for transport errors. `progress` hears how many bytes more have come."""
-        with self._exchange(method, path, query, body) as answer:
-            received = answer.read() if progress is None else b"".join(_counted(answer, progress))
-            return Response(answer.status, received, index_of(answer.getheader("X-Consul-Index")))
+    def json(self, call: Call[Any], *, absent: int = 0) -> Any:
+        """The same, decoded; None if the status is `absent`."""
+        reply = self.reply(call)
+        return None if reply.status == absent else decoded(expect_ok(reply).body)
 
-    def read(self, failed: str, path: str, query: Query | None = None) -> Any:
-        """The JSON of a GET that must succeed. Raises Failure, with `failed` before the reason."""
+    def read(self, failed: str, call: Call[Any]) -> Any:
+        """As `json`, but it raises Failure, with `failed` before the reason."""
         with failing(failed, APIError):
-            return self.get(path, query).expect_ok().json()
+            return self.json(call)
 
-    def perform(
-        self, failed: str, method: str, path: str, query: Query | None = None, body: bytes | None = None
-    ) -> bytes:
-        """The body of the answer to a request that must succeed. Raises Failure as `read` does."""
+    def perform(self, failed: str, call: Call[Any]) -> bool:
+        """Whether the answer is `true`, as that to a conditional write may be. Raises Failure as `read` does."""
         with failing(failed, APIError):
-            return self.request(method, path, query, body).expect_ok().body
+            return self.body(call).strip() == b"true"
 
-    def stream(self, path: str, query: Query | None = None) -> Iterator[bytes]:
-        """GET an endless answer line by line. Raises APIError."""
-        with self._exchange("GET", path, query) as answer:
-            _expect_ok(answer)
-            while line := answer.readline():
-                yield line
+    def lines(self, call: Call[Any]) -> Iterator[bytes]:
+        """An endless answer, line by line. Raises APIError."""
+        with self._opened(call) as answer:
+            yield from answer
+
+    def pieces(self, call: Call[Any]) -> Iterator[bytes]:
+        """An answer of any size. Raises APIError."""
+        with self._opened(call) as answer:
+            yield from iter(partial(answer.read, PIECE_BYTES), b"")
 
     @contextmanager
-    def download(self, path: str) -> Iterator[Download]:
-        """GET an answer of any size. Raises APIError, also for any status but 200."""
+    def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
+        """The headers of an answer by name, and its body, which raises APIError when it ends early."""
         with ExitStack() as stack:  # an OSError of the caller's block is not one of the connection
-            answer = stack.enter_context(self._exchange("GET", path, None))
-            _expect_ok(answer)
+            answer = stack.enter_context(self._opened(call))
             done = stack.pop_all()
         with closing(done):
-            yield Download(answer)
-
-    def upload(self, path: str, file: Readable) -> Response:
-        """PUT a file of any size; any status. Raises APIError."""
-        with self._exchange("PUT", path, None, file) as answer:
-            return Response(answer.status, answer.read(ERROR_BODY_BYTES_MAX))
+            yield answer.getheader, _pieces(answer)
 
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
@@ -195,26 +156,31 @@ class API(Record):
             return _unexpected(error.status, error.body)
         return str(error)
 
+    def target(self, call: Call[Any]) -> str:
+        """Path and query as Go's client writes them, with the parameters of the flags."""
+        query = {
+            name: _TRUE.get(name, "true") if value is True else value
+            for name, value in sorted({**self.shared_query, **call.query}.items())
+            if value is not None and value is not False and (value != "" or name in _SENT_EMPTY)
+        }
+        path = quote(unquote(call.path), safe=PATH_SAFE).replace("//", "/%2F")  # or an ID would lose a slash
+        return f"{path}?{urlencode(query, doseq=True)}".removesuffix("?")
+
     @contextmanager
-    def _exchange(
-        self,
-        method: str,
-        path: str,
-        query: Query | None,
-        body: bytes | Readable | None = None,
-    ) -> Iterator[http.client.HTTPResponse]:
-        target = self._target(path, query)
+    def _exchange(self, call: Call[Any], file: Readable | None = None) -> Iterator[http.client.HTTPResponse]:
+        target, transport = self.target(call), HTTPTransport(self.connection, idle_max=0)
         try:
-            with HTTPTransport(self.connection, idle_max=0).exchange(method, target, body) as answer:
+            with transport.exchange(call.method, target, file or call.body or None) as answer:
                 yield answer
         except FAILURES as error:
-            raise APIError(self._describe(method, target, error)) from None
+            raise APIError(self._describe(call.method, target, error)) from None
 
-    def _target(self, path: str, query: Query | None) -> str:
-        merged: dict[str, str | Sequence[str]] = {**self.shared_query, **(query or {})}
-        pairs = [f"{quote_plus(key)}={quote_plus(value)}" for key in sorted(merged) for value in _several(merged[key])]
-        target = quote(path, safe=PATH_SAFE).replace("//", "/%2F")  # or an ID with two slashes would lose one
-        return f"{target}?{'&'.join(pairs)}" if pairs else target
+    @contextmanager
+    def _opened(self, call: Call[Any]) -> Iterator[http.client.HTTPResponse]:
+        with self._exchange(call) as answer:
+            if answer.status != 200:
+                expect_ok(Reply(answer.status, 0, answer.read(ERROR_BODY_BYTES_MAX)))
+            yield answer
 
     def _describe(self, method: str, target: str, error: Exception) -> str:
         return f'{method.capitalize()} "{self.scheme}://{self.host}{target}": {self._reason(error)}'
@@ -249,19 +215,26 @@ def _unexpected(status: int, body: bytes) -> str:
     return f"Unexpected response code: {status} ({shortened or text})"
 
 
-def _expect_ok(answer: http.client.HTTPResponse) -> None:
-    if answer.status != 200:
-        Response(answer.status, answer.read(ERROR_BODY_BYTES_MAX)).expect_ok()
+def expect_ok(reply: Reply) -> Reply:
+    """Raises APIError for any status but 200."""
+    if reply.status != 200:
+        raise APIError(_unexpected(reply.status, reply.body), reply.status)
+    return reply
 
 
-def _counted(answer: http.client.HTTPResponse, progress: Callable[[int], object]) -> Iterator[bytes]:
-    while piece := answer.read(PIECE_BYTES):
-        progress(len(piece))
-        yield piece
+def decoded(body: bytes) -> Any:
+    """The JSON of an answer. Raises APIError."""
+    try:
+        return json.loads(body)
+    except ValueError as error:
+        raise APIError(f"invalid JSON in response: {error}") from None
 
 
-def _several(value: str | Sequence[str]) -> Sequence[str]:
-    return [value] if isinstance(value, str) else value
+def _pieces(answer: http.client.HTTPResponse) -> Iterator[bytes]:
+    try:
+        yield from iter(partial(answer.read, PIECE_BYTES), b"")
+    except FAILURES:
+        raise APIError("unexpected EOF") from None
 
 
 _DIAL_ERRORS = {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EADDRNOTAVAIL}
@@ -310,18 +283,13 @@ def _setting_up() -> Iterator[None]:
         raise SetupError(str(error)) from None
 
 
-def _shared_query(values: Mapping[str, Value], environ: Mapping[str, str]) -> dict[str, str]:
-    query: dict[str, str] = {}
-    if values.get("datacenter"):
-        query["dc"] = str(values["datacenter"])
-    if values.get("stale"):
-        query["stale"] = ""
-    namespace = str(values.get("namespace") or "") or environ.get("CONSUL_NAMESPACE", "")
-    if namespace:
-        query["ns"] = namespace
-    if partition := str(values.get("partition") or "") or environ.get("CONSUL_PARTITION", ""):
-        query["partition"] = partition
-    return query
+def _shared_query(values: Mapping[str, Value], environ: Mapping[str, str]) -> Query:
+    query = {
+        "dc": str(values.get("datacenter") or ""),
+        "ns": str(values.get("namespace") or environ.get("CONSUL_NAMESPACE", "")),
+        "partition": str(values.get("partition") or environ.get("CONSUL_PARTITION", "")),
+    }
+    return {name: value for name, value in query.items() if value} | ({"stale": True} if values.get("stale") else {})
 
 
 def _boolean(name: str, text: str, err: TextIO) -> bool:

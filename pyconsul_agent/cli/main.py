@@ -146,7 +146,7 @@ COMMANDS: dict[str, Entry] = {
     "kv forget": Entry("Erases the earlier values of a key from all journals", "history:KV_FORGET"),
     "kv get": Entry("Retrieves or lists data from the KV store", "kv:GET"),
     "kv history": Entry("Shows the versions of a key", "history:KV_HISTORY"),
-    "kv import": Entry("Imports a tree stored as JSON to the KV store", "kv:IMPORT"),
+    "kv import": Entry("Imports a tree stored as JSON to the KV store", "kv_import:IMPORT"),
     "kv put": Entry("Sets or updates data in the KV store", "kv:PUT"),
     "kv rollback": Entry("Writes an earlier version of a key or a tree again", "history:KV_ROLLBACK"),
     "leave": Entry("Gracefully leaves the Consul cluster and shuts down", "membership:LEAVE"),

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.errors import ConfigError
 
 
 def sidecar_of(api: API, service_id: str) -> str:
     """The ID of the only proxy of a service. Raises ConfigError."""
     try:
-        services = api.get("/v1/agent/services").expect_ok().json()
+        services = api.json(call(LocalAgent.services))
     except APIError as error:
         raise ConfigError(f"Failed looking up sidecar proxy info for {service_id}: {error}") from None
     found = sorted(

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 from pyconsul_agent.api.calls import escaped
 from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.kv import TXN
+from pyconsul_agent.api.kv_calls import TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.embed.agent import Agent

@@ -7,9 +7,10 @@ import io
 import re
 import time
 
+from pyconsul_agent.api.transport import Reply
+from pyconsul_agent.cli import http_api
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.troubleshoot import examine, tell
-from pyconsul_agent.cli.http_api import Response
 from pyconsul_agent.sim.certificates import FOLDER, NAMES, SETTINGS
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.env import WALL_START_NS, make_env
@@ -33,14 +34,15 @@ class Unasked(Exception):
     """The command wants an answer that has not been fetched yet."""
 
 
-class Fetched:
+class Fetched(http_api.API):
     """The command's HTTP client, which cannot wait in virtual time, over answers that were fetched for it."""
 
     def __init__(self):
+        super().__init__(None, {})
         self.answers = {}
 
-    def get(self, path, query=None):
-        target = path + "".join(f"?{key}={value}" for key, value in (query or {}).items())
+    def reply(self, call):
+        target = self.target(call)
         if target not in self.answers:
             raise Unasked(target)
         return self.answers[target]
@@ -129,7 +131,7 @@ class SecuredCluster:
                 break
             except Unasked as unasked:
                 answer = await self.api(name).ask(f"GET {unasked}", token=self.recovery(name))
-                fetched.answers[str(unasked)] = Response(answer.status, answer.body)
+                fetched.answers[str(unasked)] = Reply(answer.status, 0, answer.body)
         text = io.StringIO()
         return tell(Context(text, text, io.BytesIO(), {}, make_env=dict), outcome), text.getvalue()
 

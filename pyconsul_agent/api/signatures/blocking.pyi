@@ -15,7 +15,8 @@ from pyconsul_agent.api.client import Calls
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.events import Event, Events
 from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
-from pyconsul_agent.api.kv import Entry, KV
+from pyconsul_agent.api.kv import KV
+from pyconsul_agent.api.kv_calls import Entry
 from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
 from pyconsul_agent.api.operations import Blocking
 from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots

@@ -6,16 +6,16 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uint
-
-PATH = "/v1/operator/autopilot/configuration"
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print the settings."""
-    config = context.api().read("Error querying Autopilot configuration", PATH)
+    config = context.api().read("Error querying Autopilot configuration", call(Operator.autopilot))
     for key in ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "MinQuorum",
                 "ServerStabilizationTime"):  # fmt: skip
         value = config.get(key, 0)
@@ -61,12 +61,9 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
                 context.err.write(context.about_flag(flag))
                 return 1
     api = context.api()
-    current = api.read("Error querying Autopilot configuration", PATH)
-    query = {"cas": str(current.get("ModifyIndex", 0))}
-    written = api.perform(
-        "Error setting Autopilot configuration", "PUT", PATH, query, json.dumps({**current, **changes}).encode()
-    )
-    if written.strip() != b"true":
+    current = api.read("Error querying Autopilot configuration", call(Operator.autopilot))
+    write = call(Operator.set_autopilot, {**current, **changes}, cas=current.get("ModifyIndex", 0))
+    if not api.perform("Error setting Autopilot configuration", write):
         return context.complain("Configuration could not be atomically updated, please try again")
     context.say("Configuration updated!")
     return 0
@@ -80,7 +77,7 @@ def run_state(context: Context, arguments: Sequence[str]) -> int:
     form = context.text("format")
     if form not in ("pretty", "json"):
         return context.complain(f"Invalid format: {form}")
-    state = context.api().read("Error querying Autopilot state", "/v1/operator/autopilot/state")
+    state = context.api().read("Error querying Autopilot state", call(Operator.state))
     if form == "json":
         context.say(json.dumps(state, indent=4, ensure_ascii=False))
         return 0

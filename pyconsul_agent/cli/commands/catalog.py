@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import at_most, failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.cli.tables import columnize, tab_stops
 
 SHORT_ID = 8
@@ -18,7 +20,7 @@ NODE_META = Flag("node-meta", "pairs", "Only nodes with this metadata pair. May 
 def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
     """Print their names."""
     at_most(arguments, 0)
-    names = context.api().read("Error listing datacenters", "/v1/catalog/datacenters")
+    names = context.api().read("Error listing datacenters", call(Catalog.datacenters))
     for name in names:
         context.say(name)
     return 0
@@ -27,14 +29,12 @@ def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
 def run_nodes(context: Context, arguments: Sequence[str]) -> int:
     """Print a table of nodes in the order of the answer: by name, or by distance."""
     at_most(arguments, 0)
-    query: dict[str, str | Sequence[str]] = {
-        flag: context.text(flag) for flag in ("near", "filter") if context.text(flag)
-    }
-    if context.pairs("node-meta"):
-        query["node-meta"] = [f"{key}:{value}" for key, value in sorted(context.pairs("node-meta").items())]
-    service = context.text("service")
-    path = f"/v1/catalog/service/{service}" if service else "/v1/catalog/nodes"
-    nodes = context.api().read("Error listing nodes", path, query) or []
+    near, meta, expression = context.text("near"), _node_meta(context), context.text("filter")
+    if service := context.text("service"):
+        listing = call(Catalog.service, service, near=near, node_meta=meta, filter=expression)
+    else:
+        listing = call(Catalog.nodes, near=near, node_meta=meta, filter=expression)
+    nodes = context.api().read("Error listing nodes", listing)
     if not nodes:
         context.complain("No nodes match the given query - try expanding your search.")
         return 0
@@ -43,6 +43,10 @@ def run_nodes(context: Context, arguments: Sequence[str]) -> int:
     header = ["Node", "ID", "Address", "DC", *(["TaggedAddresses", "Meta"] if context.on("detailed") else [])]
     context.say(columnize([header, *rows]))
     return 0
+
+
+def _node_meta(context: Context) -> dict[str, str]:
+    return dict(sorted(context.pairs("node-meta").items()))
 
 
 def _node_row(node: Mapping[str, Any], detailed: bool) -> list[str]:
@@ -77,14 +81,11 @@ def _services(context: Context) -> dict[str, set[str]]:
     node = context.text("node")
     found: dict[str, set[str]] = {}
     if node:
-        answer = context.api().get(f"/v1/catalog/node/{node}").expect_ok().json() or {}
+        answer = context.api().json(call(command_calls.node_with_services, node)) or {}
         for service in (answer.get("Services") or {}).values():
             found.setdefault(service["Service"], set()).update(service.get("Tags") or [])
         return found
-    query: dict[str, str | Sequence[str]] = {}
-    if context.pairs("node-meta"):
-        query["node-meta"] = [f"{key}:{value}" for key, value in sorted(context.pairs("node-meta").items())]
-    services = context.api().get("/v1/catalog/services", query).expect_ok().json() or {}
+    services = context.api().json(call(Catalog.services, node_meta=_node_meta(context))) or {}
     return {name: set(tags or []) for name, tags in services.items()}
 
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, decoded
 from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.errors import DecodeError, NoLeader
@@ -19,7 +19,6 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
 
-PREFIX = "/v1/operator/enrollment/"
 ADMIN_FILE = "admin.token"
 POLL_S = 0.25
 FAILED_POLLS_MAX = 120
@@ -49,11 +48,11 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
     """The JSON of the answer. Raises APIError."""
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
-        answer = api.request(method, PREFIX + name, None, None if body is None else json.dumps(body).encode())
+        answer = api.reply(command_calls.enrollment(method, name, body))
         if answer.status != 403:
             break
     if answer.status == 200:
-        return answer.json()
+        return decoded(answer.body)
     cause = answer.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
     if answer.status == 403:
         cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or give a token with acl:write"])

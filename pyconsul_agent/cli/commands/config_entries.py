@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.documents import language_of, read, text_of
@@ -46,11 +47,8 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
     for doubt in doubts:
         context.complain(doubt)
     named = f"{entry['Kind']}/{entry.get('Name', '')}"
-    query = {"cas": str(context.number("modify-index"))} if context.on("cas") else {}
-    written = context.api().perform(
-        f"Error writing config entry {named}", "PUT", "/v1/config", query, json.dumps(entry).encode()
-    )
-    if written.strip() != b"true":
+    write = call(ConfigEntries.put, {}, cas=context.number("modify-index") if context.on("cas") else None)
+    if not context.api().perform(f"Error writing config entry {named}", write.with_body(entry)):
         return context.complain(f"Config entry not updated: {named}")
     context.say(f"Config entry written: {named}")
     return 0
@@ -103,7 +101,7 @@ def _unpacked(key: str, value: Any) -> Any:
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one entry."""
     kind, name = _required(context, "kind"), _required(context, "name")
-    entry = context.api().read(f"Error reading config entry {kind}/{name}", f"/v1/config/{kind}/{name}")
+    entry = context.api().read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
     context.say(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
     return 0
 
@@ -111,7 +109,7 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of a kind."""
     kind = _required(context, "kind")
-    entries = context.api().read(f'Error listing config entries for kind "{kind}"', f"/v1/config/{kind}") or []
+    entries = context.api().read(f'Error listing config entries for kind "{kind}"', call(ConfigEntries.all, kind)) or []
     for entry in entries:
         context.say(entry["Name"])
     return 0
@@ -120,7 +118,7 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry; that it is not there is no error."""
     kind, name = _required(context, "kind"), _required(context, "name")
-    context.api().perform(f"Error deleting config entry {kind}/{name}", "DELETE", f"/v1/config/{kind}/{name}")
+    context.api().perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
     context.say(f"Config entry deleted: {kind}/{name}")
     return 0
 

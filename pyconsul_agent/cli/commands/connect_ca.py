@@ -5,20 +5,20 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 
+from pyconsul_agent.api.mesh import CA
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing, opening
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import text_of
 from pyconsul_agent.wire.go.gojson_reader import parse
 
-PATH = "/v1/connect/ca/configuration"
-
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print it as JSON."""
-    config = context.api().read("Error querying CA configuration", PATH)
+    config = context.api().read("Error querying CA configuration", call(CA.configuration))
     context.say(json.dumps(config, indent="\t"))
     return 0
 
@@ -45,7 +45,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         config[spelled] = {**block, _spelling(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
-    context.api().perform("Error setting CA configuration", "PUT", PATH, {}, json.dumps(config).encode())
+    context.api().perform("Error setting CA configuration", call(CA.configure, {}).with_body(config))
     context.say("Configuration updated!")
     return 0
 

@@ -9,11 +9,12 @@ import tempfile
 from collections.abc import Sequence
 from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import envoy_gateway as gateways
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.envoy_grpc import agent_of, resolved, trusting
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.sidecars import sidecar_of
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
@@ -57,7 +58,7 @@ def _proxy_id(context: Context, api: API) -> str:
 def _bootstrap(context: Context, api: API, proxy_id: str) -> dict[str, Any]:
     admin = resolved("admin-bind", context.text("admin-bind"))
     try:
-        service = api.get(f"/v1/agent/service/{proxy_id}").expect_ok().json()
+        service = api.json(call(LocalAgent.service, proxy_id))
     except APIError as error:
         raise ValueError(f"failed fetch proxy config from local agent: {error}") from None
     if not (kind := service.get("Kind")):

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
+from pyconsul_agent.api.mesh import ConfigEntries, Intentions
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 
 KIND = "ingress-gateway"
 
@@ -36,8 +36,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.several("host")
     with failing("Error fetching existing ingress gateway configuration", APIError):
-        answer = api.get(f"/v1/config/{KIND}/{gateway}")
-        entry: Any = {"Kind": KIND, "Name": gateway} if answer.status == 404 else answer.expect_ok().json()
+        entry = api.json(call(ConfigEntries.get, KIND, gateway), absent=404) or {"Kind": KIND, "Name": gateway}
     listener = _member(entry, "Listeners", "Port", port)
     if listener.setdefault("Protocol", protocol) != protocol:
         return context.complain(
@@ -47,10 +46,10 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
         context.say(f'Service "{service}" already exposed through listener with port {port}')
         return 0
     _member(listener, "Services", "Name", service)["Hosts"] = hosts or None
-    with failing("Error writing ingress config entry", APIError):
-        answer = api.put("/v1/config", {"cas": str(entry.get("ModifyIndex", 0))}, json.dumps(entry).encode())
-        if not answer.expect_ok().json():
-            return context.complain("Error writing ingress config entry: it was changed meanwhile, try again")
+    if not api.read(
+        "Error writing ingress config entry", call(ConfigEntries.put, entry, cas=entry.get("ModifyIndex", 0))
+    ):
+        return context.complain("Error writing ingress config entry: it was changed meanwhile, try again")
     context.say(f'Successfully updated config entry for ingress service "{gateway}"')
     return 0
 
@@ -64,14 +63,13 @@ def _member(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
 
 
 def _allow(context: Context, api: API, gateway: str, service: str) -> int:
-    pair, names = f'"{gateway}" -> "{service}"', {"source": gateway, "destination": service}
+    pair = f'"{gateway}" -> "{service}"'
     with failing("Error setting up the intention", APIError):
-        answer = api.get("/v1/connect/intentions/exact", names)
-        if answer.status != 404:
-            denies = answer.expect_ok().json().get("Action") == "deny"
+        if (known := api.json(call(Intentions.get, gateway, service), absent=404)) is not None:
+            denies = known.get("Action") == "deny"
             context.say(f"Intention already exists for {pair}" + (", and denies the connection" if denies else ""))
             return 0
-        api.put("/v1/connect/intentions/exact", names, b'{"SourceType": "consul", "Action": "allow"}').expect_ok()
+        api.body(call(Intentions.put, gateway, service, "allow"))
     context.say(f"Successfully set up intention for {pair}")
     return 0
 

@@ -12,16 +12,18 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 from pyconsul_agent.wire.redaction import redacted
 
 TARGETS = ("metrics", "logs", "pprof", "host", "agent", "cluster")
-STATIC = {"host": "/v1/agent/host", "agent": "/v1/agent/self", "cluster": "/v1/agent/members"}
+STATIC = {"host": call(LocalAgent.host), "agent": call(LocalAgent.info), "cluster": call(LocalAgent.members, wan=True)}
 SECOND_NS = 1_000_000_000
 DURATION_NS_MIN = 10 * SECOND_NS
 INTERVAL_NS_MIN = 5 * SECOND_NS
@@ -76,7 +78,7 @@ class _Capture:
                 f"({format_duration(self._interval)})"
             )
         try:
-            document = self._api.get("/v1/agent/self").expect_ok().json()
+            document = self._api.json(call(LocalAgent.info))
         except APIError as error:
             raise _CannotCapture(
                 f"error querying target agent: {error}. verify connectivity and agent address"
@@ -133,13 +135,12 @@ class _Capture:
         return 0
 
     def _static(self) -> None:
-        for target, path in STATIC.items():
+        for target, read in STATIC.items():
             if target not in self._targets:
                 continue
             value = None
             try:
-                query = {"wan": "1"} if target == "cluster" else {}
-                value = self._api.get(path, query).expect_ok().json()
+                value = self._api.json(read)
             except APIError as error:
                 self._warn(f"Static capture failed: {target}: {error}")
             self._write(f"{target}.json", value)
@@ -178,7 +179,7 @@ class _Capture:
 
     def _metrics(self, folder: str, length_s: float) -> None:
         try:
-            self._write(f"{folder}/metrics.json", self._api.get("/v1/agent/metrics").expect_ok().json())
+            self._write(f"{folder}/metrics.json", self._api.json(call(LocalAgent.metrics)))
         except APIError as error:
             self._warn(f"failed to collect metrics: {error}")
 
@@ -186,7 +187,7 @@ class _Capture:
         path, end, written = self._folder / folder / "consul.log", time.monotonic() + length_s, 0
         try:
             with _private(path) as file:
-                for line in self._api.stream("/v1/agent/monitor", {"loglevel": "DEBUG"}):
+                for line in self._api.lines(command_calls.monitor("DEBUG")):
                     written += file.write(redacted(line.decode("utf-8", "replace")).encode())
                     file.flush()
                     if time.monotonic() >= end or self._over.is_set() or written > LOG_BYTES_MAX:
@@ -197,7 +198,7 @@ class _Capture:
     def _profiles(self, folder: str, length_s: float) -> None:
         for name, path in (("heap.prof", "heap"), ("goroutine.prof", "goroutine")):
             try:
-                data = self._api.get(f"/debug/pprof/{path}").expect_ok().body
+                data = self._api.body(command_calls.profile(path))
             except APIError as error:
                 self._warn(f"failed to collect {path} profile: {error}")
                 continue

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.events import Events
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 
@@ -31,10 +33,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) > 1:
         return context.misused("Too many command line arguments.")
     api = context.api()
-    api.perform("Error querying Consul agent", "GET", "/v1/agent/self")
-    payload = arguments[0].encode("utf-8", "surrogateescape") if arguments else None
-    with failing("Error firing event", APIError):
-        fired = api.put(f"/v1/event/fire/{name}", query, payload).expect_ok().json()
+    api.perform("Error querying Consul agent", call(LocalAgent.info))
+    payload = arguments[0].encode("utf-8", "surrogateescape") if arguments else b""
+    fired = api.read("Error firing event", call(Events.fire, name, payload).with_query(query))
     context.say(f"Event ID: {fired.get('ID', '')}")
     return 0
 

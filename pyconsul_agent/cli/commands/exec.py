@@ -17,11 +17,17 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.events import Events
+from pyconsul_agent.api.health import Health
+from pyconsul_agent.api.kv_calls import delete_tree, read_key, read_names, write_key
+from pyconsul_agent.api.sessions import Sessions
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.event import filters_of
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -48,7 +54,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.misused("Must specify a command to execute")
     filters_of(context)
     api = context.api()
-    config = api.read("Error querying Consul agent", "/v1/agent/self")["Config"]
+    config = api.read("Error querying Consul agent", call(LocalAgent.info))["Config"]
     spec = {
         "Command": command,
         "Args": words or None,
@@ -58,7 +64,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return _Job(context, api, config).run(json.dumps(spec).encode())
 
 
-class _News(Record):
+class _Message(Record):
     """What a node wrote: kind is ack, heart, out, exit; or stop, failed."""
 
     kind: str
@@ -80,7 +86,7 @@ class _Job:
         self._config = config
         self._prefix = context.text("prefix").strip("/")
         self._wait_s = parse_duration(context.text("wait")) / 1e9
-        self._news: queue.SimpleQueue[_News] = queue.SimpleQueue()
+        self._messages: queue.SimpleQueue[_Message] = queue.SimpleQueue()
         self._over = threading.Event()
         self._session = ""
 
@@ -96,7 +102,7 @@ class _Job:
         """The exit code. Whatever happens, the session and the data go."""
 
         def stop(number: int, frame: object) -> None:
-            self._news.put(_News("stop"))
+            self._messages.put(_Message("stop"))
             raise _Stopped
 
         children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
@@ -113,22 +119,21 @@ class _Job:
         finally:
             # The session first: without it no node can write any more.
             self._over.set()
-            self._quietly("PUT", f"/v1/session/destroy/{self._session}", {})
-            self._quietly("DELETE", f"/v1/kv/{self._folder}", {"recurse": ""})
+            self._quietly(call(Sessions.destroy, self._session))
+            self._quietly(call(delete_tree, self._folder, {}))
 
-    def _quietly(self, method: str, path: str, query: dict[str, str]) -> None:
+    def _quietly(self, removal: Call[Any]) -> None:
         """Clean up; the session's time-out does it, too."""
         try:
-            self._api.request(method, path, query)
+            self._api.reply(removal)
         except APIError:
             return
 
     def _with_session(self, spec: bytes) -> int:
         context = self._context
         try:
-            query = {"acquire": self._session}
-            written = self._api.put(f"/v1/kv/{self._folder}job", query, spec).expect_ok()
-            if written.body.strip() != b"true":
+            write = call(write_key, f"{self._folder}job", spec, 0, {}, acquire=self._session)
+            if self._api.body(write).strip() != b"true":
                 raise APIError(f"failed to acquire key {self._folder}job")
         except APIError as error:
             return context.complain(f"Failed to create job file: {error}")
@@ -148,20 +153,19 @@ class _Job:
         datacenter = self._context.text("datacenter")
         if datacenter and datacenter != self._config["Datacenter"]:
             self._tell("Remote exec in foreign datacenter, using Session TTL")
-            servers = self._api.get("/v1/health/service/consul", {"passing": "1"}).expect_ok().json()
+            servers = self._api.json(call(Health.instances, "consul"))
             if not servers:
                 raise APIError("Failed to find Consul server in remote datacenter")
             node = servers[0]["Node"]["Node"]
             self._tell(f"Binding session to remote node {node}@{datacenter}")
             name = f"Remote Exec via {self._config['NodeName']}@{self._config['Datacenter']}"
             body = {**body, "Name": name, "Node": node, "Checks": []}
-        answer = self._api.put("/v1/session/create", None, json.dumps(body).encode())
-        return str(answer.expect_ok().json()["ID"])
+        return str(self._api.json(call(Sessions.create).with_body(body))["ID"])
 
     def _renew(self) -> None:
         while not self._over.wait(RENEW_S):
             try:
-                self._api.put(f"/v1/session/renew/{self._session}").expect_ok()
+                self._api.body(call(Sessions.renew, self._session))
             except APIError as error:
                 if not self._over.is_set():
                     self._context.complain(f"Session renew failed: {error}")
@@ -169,8 +173,8 @@ class _Job:
 
     def _fire(self) -> str:
         payload = json.dumps({"Prefix": self._prefix, "Session": self._session}, separators=(",", ":")).encode()
-        query = filters_of(self._context)
-        return str(self._api.put(f"/v1/event/fire/{EVENT}", query, payload).expect_ok().json()["ID"])
+        firing = call(Events.fire, EVENT, payload).with_query(filters_of(self._context))
+        return str(self._api.json(firing)["ID"])
 
     # --- what the nodes say ----------------------------------------------------------------------------------------
 
@@ -179,9 +183,9 @@ class _Job:
         seen, index = {f"{self._folder}job"}, 0
         try:
             while not self._over.is_set():
-                query = {"keys": "", "separator": "", "wait": self._context.text("wait")}
-                answer = self._api.get(f"/v1/kv/{self._folder}", {**query, **({"index": str(index)} if index else {})})
-                keys = [] if answer.status == 404 else answer.expect_ok().json()
+                waiting = {"wait": self._context.text("wait"), "index": str(index or "")}
+                answer = self._api.reply(call(read_names, self._folder, "", {}).with_query(waiting))
+                keys = [] if answer.status == 404 else decoded(expect_ok(answer).body)
                 index = answer.index
                 for key in keys:
                     if key not in seen:
@@ -190,31 +194,31 @@ class _Job:
         except APIError as error:
             if not self._over.is_set():
                 self._context.complain(f"Failed to read results: {error}")
-                self._news.put(_News("failed"))
+                self._messages.put(_Message("failed"))
 
     def _read(self, key: str) -> None:
         name = key.removeprefix(self._folder)
         if name.endswith("/ack"):
-            self._news.put(_News("ack", name.removesuffix("/ack")))
+            self._messages.put(_Message("ack", name.removesuffix("/ack")))
             return
         node, out, _ = name.rpartition("/out/")
         if not out and not name.endswith("/exit"):
             self._context.complain(f"Unknown key '{name}', ignoring.")
             return
-        answer = self._api.get(f"/v1/kv/{key}")
+        answer = self._api.reply(call(read_key, key, {}))
         if answer.status != 200:
             self._context.complain(f"Failed to read key '{key}': {answer.status}")
             return
-        value = base64.b64decode(answer.json()[0].get("Value") or "")
+        value = base64.b64decode(decoded(answer.body)[0].get("Value") or "")
         if out:
             text = value.decode("utf-8", "surrogateescape")
-            self._news.put(_News("out" if value else "heart", node, text))
+            self._messages.put(_Message("out" if value else "heart", node, text))
         else:
             digits = value.decode("ascii", "replace")
             if not re.fullmatch(r"-?\d{1,10}", digits):
                 self._context.complain(f"Failed to parse exit code '{digits}'")
                 return
-            self._news.put(_News("exit", name.removesuffix("/exit"), code=int(digits)))
+            self._messages.put(_Message("exit", name.removesuffix("/exit"), code=int(digits)))
 
     def _report(self) -> int:
         """Print until it has been quiet for the wait (twice that while nodes work)."""
@@ -222,23 +226,23 @@ class _Job:
         acknowledged = finished = bad = 0
         while True:
             try:
-                news = self._news.get(timeout=self._wait_s * (2 if acknowledged > finished else 1))
+                message = self._messages.get(timeout=self._wait_s * (2 if acknowledged > finished else 1))
             except queue.Empty:
                 break
-            if news.kind in ("stop", "failed"):
+            if message.kind in ("stop", "failed"):
                 return 1
-            if news.kind == "ack":
+            if message.kind == "ack":
                 acknowledged += 1
-                self._tell(f"==> {news.node}: acknowledged")
-            elif news.kind == "heart":
-                self._tell(f"==> {news.node}: heartbeat received")
-            elif news.kind == "out":
-                for line in news.output.split("\n"):
-                    say(f"    {news.node}: {line}" if line else f"    {news.node}:")
+                self._tell(f"==> {message.node}: acknowledged")
+            elif message.kind == "heart":
+                self._tell(f"==> {message.node}: heartbeat received")
+            elif message.kind == "out":
+                for line in message.output.split("\n"):
+                    say(f"    {message.node}: {line}" if line else f"    {message.node}:")
             else:
                 finished += 1
-                bad += news.code != 0
-                say(f"==> {news.node}: finished with exit code {news.code}")
+                bad += message.code != 0
+                say(f"==> {message.node}: finished with exit code {message.code}")
             self._context.out.flush()
         say(f"{finished} / {acknowledged} node(s) completed / acknowledged")
         self._tell(f"Completed in {time.monotonic() - began:.2f} seconds")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.http_api import call
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -13,7 +15,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.info(context, address)
-    stats = context.api().read("Error querying agent", "/v1/agent/self").get("Stats")
+    stats = context.api().read("Error querying agent", call(LocalAgent.info)).get("Stats")
     if not isinstance(stats, dict):
         return context.complain("Agent response did not contain 'Stats' key")
     for group, values in sorted(stats.items()):

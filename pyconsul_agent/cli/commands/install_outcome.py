@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import time
 from collections.abc import Iterator
 
+from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, PREFIX
+from pyconsul_agent.cli.commands.cluster import ADMIN_FILE
 from pyconsul_agent.cli.commands.troubleshoot import ALIVE, ANSWER_S, Outcome, dial_member, examine, tell
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Value
@@ -16,7 +16,6 @@ from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import NAME, clients
 from pyconsul_agent.config.options import Options, Ports
 from pyconsul_agent.hostport import endpoint, reachable
-from pyconsul_agent.record import replace
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24
@@ -33,7 +32,7 @@ def _clients(context: Context, options: Options, token_file: str) -> Iterator[AP
         environ = {"CONSUL_HTTP_ADDR": address}
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
     own = dataclasses.replace(context, environ=environ, values=values)
-    return (replace(api, timeout_s=ANSWER_S) for api in clients(own, [], token_file))
+    return (dataclasses.replace(api, timeout_s=ANSWER_S) for api in clients(own, [], token_file))
 
 
 def examined(context: Context, options: Options) -> Outcome:
@@ -63,11 +62,11 @@ def report(context: Context, options: Options, outcome: Outcome) -> int:
 
 
 def _join_token(context: Context, options: Options, role: str) -> str:
-    body = json.dumps({"Subject": role, "TTL": TOKEN_HOURS * 3600}).encode()
+    creation = command_calls.enrollment("POST", "tokens", {"Subject": role, "TTL": TOKEN_HOURS * 3600})
     for _ in range(TOKEN_ATTEMPTS_MAX):
         try:
             api = next(_clients(context, options, ADMIN_FILE))
-            return str(api.request("POST", f"{PREFIX}tokens", None, body).expect_ok().json()["Token"])
+            return str(api.json(creation)["Token"])
         except APIError as error:
             cause = str(error)
         time.sleep(PAUSE_S)

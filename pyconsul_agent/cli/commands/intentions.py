@@ -10,16 +10,17 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.mesh import Intentions
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, Response
+from pyconsul_agent.cli.http_api import API, APIError, call, decoded
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.wire.go.gotypes import quote
 
 Row = dict[str, Any]
 
-PATH = "/v1/connect/intentions"
 DEFAULT_NAMESPACE = "default"
 TEXTS = ("ID", "Description", "SourceNS", "SourceName", "DestinationNS", "DestinationName", "SourceType", "Action")
 FIELDS = {name.lower(): name for name in (*TEXTS, "Permissions", "Meta")}
@@ -41,8 +42,7 @@ def run_create(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     for row in rows:
         if not (context.on("replace") and _replaced(api, row)):
-            body = json.dumps(row).encode()
-            api.perform(f"Error creating intention {quote(_words(row))}", "POST", PATH, None, body)
+            api.perform(f"Error creating intention {quote(_words(row))}", command_calls.new_intention().with_body(row))
             context.say(f"Created: {_words(row)}")
     return 0
 
@@ -87,13 +87,13 @@ def _replaced(api: API, row: Row) -> bool:
     source, destination = _name(row, "Source"), _name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
     with failing(f"Error looking up intention for replacement with {names}", APIError):
-        known = _exact(api, source, destination)
+        known = _found(api, source, destination)
     if known is None:
         return False
-    path, query = f"{PATH}/exact", {"source": source, "destination": destination}
+    write = call(Intentions.put, source, destination)
     if known.get("ID"):  # one that was written by its names has none
-        row["ID"], path, query = known["ID"], f"{PATH}/{known['ID']}", {}
-    api.perform(f"Error replacing intention with {names}", "PUT", path, query, json.dumps(row).encode())
+        row["ID"], write = known["ID"], call(command_calls.intention_by_id, "PUT", known["ID"])
+    api.perform(f"Error replacing intention with {names}", write.with_body(row))
     return True
 
 
@@ -106,7 +106,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("command requires exactly 1 or 2 arguments")
     api = context.api()
     with failing("Error reading the intention", APIError):
-        row = _exact(api, *arguments) if len(arguments) == 2 else _found(api.get(f"{PATH}/{arguments[0]}"))
+        row = _found(api, *arguments)
     if row is None and len(arguments) == 2:
         return context.complain(
             f"Intention not found with source {quote(arguments[0])} and destination {quote(arguments[1])}"
@@ -136,18 +136,16 @@ def _local_time(text: str) -> str:
     return moment.strftime("%A, %d-%b-%y %H:%M:%S %Z")
 
 
-def _exact(api: API, source: str, destination: str) -> Row | None:
-    """The intention between two names, None without one. Raises APIError."""
-    return _found(api.get(f"{PATH}/exact", {"source": source, "destination": destination}))
-
-
-def _found(answer: Response) -> Row | None:
+def _found(api: API, *names: str) -> Row | None:
+    """The intention with an ID or between two names, None without one. Raises APIError."""
+    read = call(Intentions.get, *names) if len(names) == 2 else call(command_calls.intention_by_id, "GET", names[0])
+    answer = api.reply(read)
     if answer.status == 404:
         return None
     if answer.status != 200:
         text = answer.body.decode("utf-8", "replace")
         raise APIError(f"Unexpected response {answer.status}: {text}", answer.status)
-    return _object(answer.json())
+    return _object(decoded(answer.body))
 
 
 def _object(value: Any) -> Row:
@@ -160,7 +158,7 @@ def _object(value: Any) -> Row:
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Show all, those of higher precedence first."""
     with failing("Failed to retrieve the intentions list", APIError):
-        rows = [_object(row) for row in context.api().get(PATH).expect_ok().json() or ()]
+        rows = [_object(row) for row in context.api().json(call(Intentions.all)) or ()]
     if not rows:
         context.complain("There are no intentions.")
         return 2
@@ -176,9 +174,9 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Error: command requires exactly one argument: src or dst")
     if context.on("source") and context.on("destination"):
         return context.complain("Error: only one of -source or -destination may be specified")
-    query = {"by": "source" if context.on("source") else "destination", "name": arguments[0]}
+    matching = call(Intentions.matching, arguments[0], by="source" if context.on("source") else "destination")
     with failing("Error matching the connection", APIError):
-        matches = _object(context.api().get(f"{PATH}/match", query).expect_ok().json())
+        matches = _object(context.api().json(matching))
         rows = [_object(row) for row in matches.get(arguments[0]) or ()]
     for row in rows:
         context.say(_words(row))
@@ -190,9 +188,9 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 2:
         context.complain("Error: command requires exactly two arguments: src and dst")
         return CHECK_FAILED
-    query = {"source": arguments[0], "destination": arguments[1], "source-type": "consul"}
+    check = call(Intentions.allows, *arguments).with_query({"source-type": "consul"})
     try:
-        allowed = _object(context.api().get(f"{PATH}/check", query).expect_ok().json()).get("Allowed") is True
+        allowed = _object(context.api().json(check)).get("Allowed") is True
     except APIError as error:
         context.complain(f"Error checking the connection: {error}")
         return CHECK_FAILED
@@ -207,10 +205,9 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one, by ID or by its two names; that there is none between two names is no error."""
     if len(arguments) not in (1, 2):
         return context.complain("command requires exactly 1 or 2 arguments")
-    path, query = f"{PATH}/{arguments[0]}", {}
-    if len(arguments) == 2:
-        path, query = f"{PATH}/exact", {"source": arguments[0], "destination": arguments[1]}
-    context.api().perform("Error deleting the intention", "DELETE", path, query)
+    by_id = call(command_calls.intention_by_id, "DELETE", arguments[0])
+    removal = call(Intentions.delete, *arguments) if len(arguments) == 2 else by_id
+    context.api().perform("Error deleting the intention", removal)
     context.say("Intention deleted.")
     return 0
 

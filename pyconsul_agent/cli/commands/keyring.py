@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
+from pyconsul_agent.api.calls import Query
+from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call
 
 RELAY_FACTOR_MAX = 5
-PATH = "/v1/operator/keyring"
 
 CHANGES = {
-    "install": ("POST", "Installing new gossip encryption key..."),
-    "use": ("PUT", "Changing primary gossip encryption key..."),
-    "remove": ("DELETE", "Removing gossip encryption key..."),
+    "install": (Operator.install_key, "Installing new gossip encryption key..."),
+    "use": (Operator.use_key, "Changing primary gossip encryption key..."),
+    "remove": (Operator.remove_key, "Removing gossip encryption key..."),
 }
 LISTS = {
     "list": ("Keys", "Gathering installed encryption keys..."),
@@ -39,13 +39,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Error validating local-only: local-only can only be set for list requests")
     if address := context.rpc_address():
         return _legacy(context, address, action)
-    query = {"relay-factor": str(context.number("relay-factor"))} if context.number("relay-factor") else {}
+    query = {"relay-factor": context.number("relay-factor") or None, "local-only": context.on("local-only")}
     with failing("error", APIError):
         if action in LISTS:
             return _list(context, action, query)
-        method, text = CHANGES[action]
+        change, text = CHANGES[action]
         context.say(f"==> {text}")
-        context.api().request(method, PATH, query, _body(context.text(action))).expect_ok()
+        context.api().body(call(change, context.text(action)).with_query(query))
     return 0
 
 
@@ -57,12 +57,10 @@ def _legacy(context: Context, address: str, action: str) -> int:
     return legacy.keyring(context, address, action, LISTS["list"][1] if action == "list" else CHANGES[action][1])
 
 
-def _list(context: Context, action: str, query: dict[str, str]) -> int:
+def _list(context: Context, action: str, query: Query) -> int:
     field, text = LISTS[action]
     context.say(f"==> {text}")
-    if context.on("local-only"):
-        query = {**query, "local-only": "true"}
-    for answer in context.api().get(PATH, query).expect_ok().json():
+    for answer in context.api().json(call(Operator.keyrings).with_query(query)):
         context.say(_pool(answer, answer.get(field) or {}))
     return 0
 
@@ -73,10 +71,6 @@ def _pool(answer: dict[str, Any], keys: dict[str, int]) -> str:
     lines += [f"  ===> {node}: {message}" for node, message in sorted((answer.get("Messages") or {}).items())]
     lines += [f"  {key} [{count}/{answer['NumNodes']}]" for key, count in sorted(keys.items())]
     return "\n".join(lines)
-
-
-def _body(key: str) -> bytes:
-    return json.dumps({"Key": key}).encode()
 
 
 KEYRING = Command(

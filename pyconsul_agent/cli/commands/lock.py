@@ -7,15 +7,18 @@ import subprocess
 import time
 from collections.abc import Sequence
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.caller import Background, BlockingCaller, finish
 from pyconsul_agent.api.errors import LockConflict, LockTimeout, RequestFailed
 from pyconsul_agent.api.holds import Hold, LockHold, Terms
+from pyconsul_agent.api.kv_calls import KV_PATH
 from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
+from pyconsul_agent.api.sessions import SESSION
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API
+from pyconsul_agent.cli.http_api import API, call
 from pyconsul_agent.cli.process_group import TICK_S, ProcessGroup
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.errors import ConsulError
@@ -29,10 +32,10 @@ CHILD_FAILED = 2
 LOCK_LOST = 3
 HELD_VARIABLE = "CONSUL_LOCK_HELD"
 FAILED_STEPS = (
-    ("PUT", "/v1/session/create", "failed to create session: "),
+    ("PUT", f"{SESSION}/create", "failed to create session: "),
     ("PUT", "acquire=", "failed to acquire lock: "),
     ("PUT", "release=", "failed to release lock: "),
-    ("GET", "/v1/kv/", "failed to read lock: "),
+    ("GET", KV_PATH, "failed to read lock: "),
 )
 """How Consul's command names a request that failed, by its method and a part of its target."""
 
@@ -55,7 +58,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Number for 'monitor-retry' must be >= 0")
     prefix, words = arguments[0].removeprefix("/"), arguments[1:]
     api = context.api()
-    api.perform("Error querying Consul agent", "GET", "/v1/agent/self")
+    api.perform("Error querying Consul agent", call(LocalAgent.info))
     name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
     terms = Terms(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
     with failing("Lock setup failed", ValueError):

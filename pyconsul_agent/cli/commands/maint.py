@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API
+from pyconsul_agent.cli.http_api import API, call
 from pyconsul_agent.wire.go.gotypes import quote
 
 NODE_CHECK = "_node_maintenance"
@@ -26,19 +27,17 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if not enable and not disable:
         return _show(context, api)
     what = "service" if service else "node"
-    query = {"enable": "true" if enable else "false"}
-    if enable:
-        query["reason"] = context.text("reason")
-    path = f"/v1/agent/service/maintenance/{service}" if service else "/v1/agent/maintenance"
-    api.perform(f"Error {'enabling' if enable else 'disabling'} {what} maintenance", "PUT", path, query)
+    switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
+    failed = f"Error {'enabling' if enable else 'disabling'} {what} maintenance"
+    api.perform(failed, switch if enable else switch.with_query({"reason": None}))
     named = f" for {quote(service)}" if service else ""
     context.say(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
     return 0
 
 
 def _show(context: Context, api: API) -> int:
-    node = api.read("Error querying Consul agent", "/v1/agent/self")["Config"]["NodeName"]
-    checks = api.read("Error getting checks", "/v1/agent/checks") or {}
+    node = api.read("Error querying Consul agent", call(LocalAgent.info))["Config"]["NodeName"]
+    checks = api.read("Error getting checks", call(LocalAgent.checks)) or {}
     for check_id, check in sorted(checks.items()):
         if check_id == NODE_CHECK:
             context.say(f"Node:\n  Name:   {node}\n  Reason: {check['Notes']}\n")

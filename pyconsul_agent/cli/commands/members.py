@@ -6,15 +6,15 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colored, paint
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
-STATUSES = ("none", "alive", "leaving", "left", "failed")
 NOTHING_TO_SHOW = 2
 COLORS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}
 STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b", re.MULTILINE)
@@ -22,23 +22,17 @@ STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b",
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the table; exit code 2 when no member is left to show."""
-
-    with failing("Failed to compile status regexp", BadRegexp):
-        wanted = _status_test(context.text("status"))
+    wanted = _status_test(context.text("status"))
     if address := context.rpc_address():
         if context.text("filter"):
             return context.complain("-filter needs the HTTP API: the legacy RPC has no filters")
         from pyconsul_agent.cli import legacy
 
         return legacy.members(context, address, wanted)
-    query = {"segment": context.text("segment")}
-    if expression := context.text("filter"):
-        query["filter"] = expression
-    if context.on("wan"):
-        query["wan"] = "1"
-    if context.on("detailed"):
-        query["release"] = "1"  # compat: our agents' tag `pyconsul`
-    members = context.api().read("Error retrieving members", "/v1/agent/members", query)
+    listing = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
+    # compat: `release` adds our agents' tag `pyconsul`.
+    more = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
+    members = context.api().read("Error retrieving members", listing.with_query(more))
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
     if not shown:
         return NOTHING_TO_SHOW
@@ -54,8 +48,13 @@ def _painted(table: str) -> str:
 
 
 def _status_test(pattern: str) -> Callable[[str], bool]:
-    """Raises BadRegexp. The usual call, for every status, does not pay for the import of RE2."""
-    return (lambda status: True) if pattern in ("", ".*") else compile_regexp(pattern).matches
+    """Raises Failure. The usual call, for every status, does not pay for the import of RE2."""
+    if pattern in ("", ".*"):
+        return lambda status: True
+    from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
+
+    with failing("Failed to compile status regexp", BadRegexp):
+        return compile_regexp(pattern).matches
 
 
 def _with_segment(member: Mapping[str, Any]) -> dict[str, Any]:
@@ -69,7 +68,8 @@ def _with_segment(member: Mapping[str, Any]) -> dict[str, Any]:
 
 def _status(member: Mapping[str, Any]) -> str:
     status = member.get("Status", 0)
-    return STATUSES[status] if isinstance(status, int) and 0 <= status < len(STATUSES) else f"unknown: {status}"
+    is_known = isinstance(status, int) and 0 <= status < len(MEMBER_STATUSES)
+    return MEMBER_STATUSES[status] if is_known else f"unknown: {status}"
 
 
 def _address(member: Mapping[str, Any]) -> str:

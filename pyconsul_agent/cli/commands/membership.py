@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.wire.cloud_join import NOT_FOR_JOIN, is_cloud
 
 
@@ -21,11 +22,10 @@ def run_join(context: Context, addresses: Sequence[str]) -> int:
 
         return legacy.join(context, address, addresses)
     api = context.api()
-    query = {"wan": "1"} if context.on("wan") else {}
     joined = 0
     for address in addresses:
         try:
-            api.put(f"/v1/agent/join/{address}", query).expect_ok()
+            api.body(call(LocalAgent.join, address, wan=context.on("wan")))
             joined += 1
         except APIError as error:
             context.complain(f"Error joining address '{address}': {error}")
@@ -45,7 +45,7 @@ def run_leave(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.leave(context, address)
-    context.api().perform("Error leaving", "PUT", "/v1/agent/leave")
+    context.api().perform("Error leaving", call(LocalAgent.leave))
     context.say("Graceful leave complete")
     return 0
 
@@ -60,8 +60,8 @@ def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
         if context.on("wan"):
             return context.complain("-wan needs the HTTP API")
         return legacy.force_leave(context, address, nodes[0])
-    query = {name: "1" for name in ("prune", "wan") if context.on(name)}
-    context.api().perform("Error force leaving", "PUT", f"/v1/agent/force-leave/{nodes[0]}", query)
+    removal = call(LocalAgent.force_leave, nodes[0], prune=context.on("prune"))
+    context.api().perform("Error force leaving", removal.with_query({"wan": context.on("wan")}))
     return 0
 
 
@@ -71,7 +71,7 @@ def run_reload(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.reload(context, address)
-    context.api().perform("Error reloading", "PUT", "/v1/agent/reload")
+    context.api().perform("Error reloading", call(LocalAgent.reload))
     context.say("Configuration reload triggered")
     return 0
 

@@ -7,10 +7,11 @@ import tempfile
 from collections.abc import Iterable, Sequence
 from functools import partial
 
+from pyconsul_agent.api.operator import Snapshots
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.validate import judged
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.fsm import snapshot
 from pyconsul_agent.state.migration import obstacles, unknowns
@@ -60,8 +61,8 @@ def _read(context: Context) -> Store:
     if path := context.text("snapshot"):
         with open(path, "rb") as file:
             return _state(iter(partial(file.read, PIECE_BYTES), b""))
-    with context.api().download("/v1/snapshot") as answer:
-        return _state(answer.pieces())
+    with context.api().download(call(Snapshots.save)) as (_, pieces):
+        return _state(pieces)
 
 
 def _state(archive: Iterable[bytes]) -> Store:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
@@ -15,11 +16,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.monitor(context, address)
-    query = {"loglevel": context.text("log-level")}
-    if context.on("log-json"):
-        query["logjson"] = "true"
+    log = command_calls.monitor(context.text("log-level"), as_json=context.on("log-json"))
     try:
-        for line in context.api().stream("/v1/agent/monitor", query):
+        for line in context.api().lines(log):
             context.out.write(line.decode("utf-8", "replace"))
             context.out.flush()
     except APIError as error:

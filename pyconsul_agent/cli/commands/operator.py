@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.tables import columnize
 
 
 def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
     """Print raft's configuration in its own order."""
-    servers = context.api().read(
-        "Error getting peers: Failed to retrieve raft configuration", "/v1/operator/raft/configuration"
-    )["Servers"]
+    failed = "Error getting peers: Failed to retrieve raft configuration"
+    servers = context.api().read(failed, call(Operator.servers))["Servers"]
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
     for server in servers:
         state = "leader" if server["Leader"] else "follower"
@@ -34,7 +33,7 @@ def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:
     if address and identity:
         return context.complain("Error removing peer: cannot give both an address and id")
     name, value = ("address", address) if address else ("id", identity)
-    context.api().perform("Error removing peer", "DELETE", "/v1/operator/raft/peer", {name: value})
+    context.api().perform("Error removing peer", call(Operator.remove_server, id=identity, address=address))
     context.say(f'Removed peer with {name} "{value}"')
     return 0
 
@@ -43,9 +42,7 @@ def run_transfer_leader(context: Context, arguments: Sequence[str]) -> int:
     """Hand leadership to the server with `-id`, or to the one whose log is longest."""
     if arguments:
         return context.complain("Too many arguments (expected 0): name the server with -id")
-    query = {"id": context.text("id")} if context.text("id") else {}
-    with failing("Error transferring leadership", APIError):
-        reply = context.api().request("POST", "/v1/operator/raft/transfer-leader", query).expect_ok().json()
+    reply = context.api().read("Error transferring leadership", call(Operator.transfer_leadership, context.text("id")))
     if not reply["Success"]:
         return context.complain("Error transferring leadership: the leader reports no success")
     context.say("Success")

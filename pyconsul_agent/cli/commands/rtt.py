@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.query.near import distance_s
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire.go.gotypes import quote
@@ -39,13 +41,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _own_name(api: API, wan: bool) -> str:
-    config = api.get("/v1/agent/self").expect_ok().json()["Config"]
+    config = api.json(call(LocalAgent.info))["Config"]
     return f"{config['NodeName']}.{config['Datacenter']}" if wan else str(config["NodeName"])
 
 
 def _in_lan(api: API, names: Sequence[str]) -> list[Found]:
     """Coordinates of a segment that both nodes are in."""
-    rows = api.get("/v1/coordinate/nodes").expect_ok().json() or []
+    rows = api.json(call(Operator.coordinates)) or []
     sets = [{row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names]
     shared = sorted(set(sets[0]) & set(sets[1]))
     if shared:
@@ -56,7 +58,7 @@ def _in_lan(api: API, names: Sequence[str]) -> list[Found]:
 
 def _in_wan(api: API, names: Sequence[str]) -> list[Found]:
     """Coordinates of an area that both servers are in."""
-    maps = api.get("/v1/coordinate/datacenters").expect_ok().json() or []
+    maps = api.json(call(Operator.wan_coordinates)) or []
     areas: list[dict[str, Found]] = []
     for name in names:
         node, _, datacenter = name.partition(".")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent, registering
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
@@ -36,8 +36,7 @@ def run_register(context: Context, files: Sequence[str]) -> int:
     api = context.api()
     for service in services:
         name = str(service.get("Name", ""))
-        body = json.dumps(service).encode()
-        api.perform(f"Error registering service {quote(name)}", "PUT", "/v1/agent/service/register", body=body)
+        api.perform(f"Error registering service {quote(name)}", registering({}).with_body(service))
         context.say(f"Registered service: {name}")
     return 0
 
@@ -118,11 +117,10 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
     api = context.api()
     for service in services:
         each = str(service.get("ID") or service.get("Name", ""))
-        try:
-            api.put(f"/v1/agent/service/deregister/{each}").expect_ok()
-        except APIError as error:
-            # compat: 1.10.11 says `registering`, and names the name, also where only the id was given.
-            return context.complain(f"Error registering service {quote(str(service.get('Name', '')))}: {error}")
+        # compat: 1.10.11 says `registering`, and names the name, also where only the id was given.
+        api.perform(
+            f"Error registering service {quote(str(service.get('Name', '')))}", call(LocalAgent.deregister, each)
+        )
         context.say(f"Deregistered service: {each}")
     return 0
 

@@ -10,10 +10,12 @@ from contextlib import ExitStack, contextmanager
 from typing import IO
 from urllib.parse import quote
 
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.operator import Operator, Snapshots
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.sealed_ca import ArchivedCA, new_key_text, read_key
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Counted, Progress
@@ -57,12 +59,11 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
     """Write an archive, verify it, and only then give it its name; the exit code."""
     unverified = f"{path}.unverified"
     try:
-        with context.api().download("/v1/snapshot") as answer:
-            index = answer.header("X-Consul-Index")
-            size = answer.header("Content-Length")
+        with context.api().download(call(Snapshots.save)) as (header, pieces):
+            index, size = header("X-Consul-Index") or "", header("Content-Length") or ""
             try:
                 with Progress(context.err, "Saving", int(size) if size.isdecimal() else 0) as progress:
-                    _write(unverified, answer.pieces(), progress)
+                    _write(unverified, pieces, progress)
             except OSError as error:
                 return context.complain(f"Error writing unverified snapshot file: {_words(error)}")
             except APIError as error:
@@ -76,7 +77,7 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
 
 def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
     """`path` with facts before its extension: the leader's version, the rest of the asked agent. Raises APIError."""
-    own = api.get("/v1/agent/self").expect_ok().json()
+    own = api.json(call(LocalAgent.info))
     facts = {
         "version": own["Config"]["Version"],
         "dc": datacenter or own["Config"]["Datacenter"],
@@ -84,7 +85,7 @@ def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str
         "status": "leader" if own["Stats"]["consul"].get("leader") == "true" else "follower",
     }
     if "version" in parts:
-        state = api.get("/v1/operator/autopilot/state").expect_ok().json()
+        state = api.json(call(Operator.state))
         if leader := (state["Servers"] or {}).get(state["Leader"]):  # a new leader has not judged the servers yet
             facts["version"] = leader["Version"]
     stem, extension = os.path.splitext(path)
@@ -126,7 +127,7 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
             failing("Error restoring snapshot", APIError),
             Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
         ):
-            context.api().upload("/v1/snapshot", Counted(sent, progress)).expect_ok()
+            context.api().body(call(Snapshots.restore, b""), Counted(sent, progress))
     context.say("Restored snapshot")
     return 0
 

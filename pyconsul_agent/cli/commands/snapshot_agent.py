@@ -13,6 +13,10 @@ import time
 from collections.abc import Callable, Sequence
 from types import FrameType
 
+from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.catalog import Catalog
+from pyconsul_agent.api.kv_calls import read_names
+from pyconsul_agent.api.operator import Snapshots
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.snapshot import (
     CA_FLAGS_CONFLICT,
@@ -23,7 +27,7 @@ from pyconsul_agent.cli.commands.snapshot import (
     save_to,
 )
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call, expect_ok
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.base import seconds
@@ -37,7 +41,7 @@ RETRY_S = 10.0
 NEW_CLUSTER_WAIT_S = 60.0
 
 
-class Told(Exception):
+class _Terminated(Exception):
     """SIGTERM: end in order."""
 
 
@@ -107,26 +111,22 @@ def _is_new(context: Context, saved_index: int) -> bool:
     deadline = time.monotonic() + NEW_CLUSTER_WAIT_S
     while True:
         try:
-            keys = api.get("/v1/kv/", {"keys": "", "separator": "/"})
-            if keys.status != 404:
-                keys.expect_ok()
+            keys = api.json(read_names("", "/", {}), absent=404)
             break
         except APIError:  # the agent may not listen yet, or have no leader
             if time.monotonic() > deadline:
                 raise
         time.sleep(1)
-    services = api.get("/v1/catalog/services").expect_ok()
-    if (keys.status == 200 and keys.json()) or services.json().keys() - {"consul"}:
+    services = api.json(call(Catalog.services))
+    if keys or services.keys() - {"consul"}:
         return False
-    return api.get("/v1/snapshot").expect_ok().index < saved_index  # of all tables: tokens are data too
+    return expect_ok(api.reply(call(Snapshots.save))).index < saved_index  # of all tables: tokens are data too
 
 
 def _sees_everything(context: Context) -> bool:
     """Whether ACLs are off or the token is a management token, as the first one of a cluster is. Raises APIError."""
-    answer = context.api().get("/v1/acl/token/self")
-    if answer.status == 401:
-        return True
-    return any(link["ID"] == MANAGEMENT_POLICY.id for link in answer.expect_ok().json().get("Policies") or ())
+    token = context.api().json(call(ACL.own_token), absent=401)
+    return token is None or any(link["ID"] == MANAGEMENT_POLICY.id for link in token.get("Policies") or ())
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -143,14 +143,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("-retain must be at least 1")
     if not os.path.isdir(folder):
         return context.complain(f"-local-path {folder} is no folder")
-    undo = signal.signal(signal.SIGTERM, _told)
+    undo = signal.signal(signal.SIGTERM, _terminate)
     try:
         if context.on("restore") and (code := restore_if_new(context, folder)):
             return code
         return _repeat(lambda: save(context, folder, retain, time.time()), interval_s)
     except APIError as error:
         return context.complain(f"Error asking the cluster: {error}")
-    except Told:
+    except _Terminated:
         return 0
     finally:
         signal.signal(signal.SIGTERM, undo)
@@ -166,8 +166,8 @@ def _repeat(work: Callable[[], bool], interval_s: float) -> int:
         time.sleep(max(pause_s - (time.monotonic() - began), 0))
 
 
-def _told(number: int, frame: FrameType | None) -> None:
-    raise Told
+def _terminate(number: int, frame: FrameType | None) -> None:
+    raise _Terminated
 
 
 SNAPSHOT_AGENT = Command(

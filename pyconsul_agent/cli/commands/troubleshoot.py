@@ -6,15 +6,22 @@ dials the members that the agent was told to join, and reads the catalog with th
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.catalog import Catalog
+from pyconsul_agent.api.health import Health
+from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
@@ -154,18 +161,18 @@ def _one_line(error: str) -> str:
 
 def look(api: API, dial: Callable[[str, int], str]) -> Seen:
     """Ask the agent. Raises APIError when it does not answer."""
-    told = api.get("/v1/agent/self").expect_ok().json()
+    told = api.json(call(LocalAgent.info))
     config, debug = told["Config"], told.get("DebugConfig") or {}
     name = config["NodeName"]
-    listed = api.get("/v1/agent/members", {"release": "1"}).expect_ok().json()
+    listed = api.json(call(LocalAgent.members).with_query({"release": "1"}))
     members = {one["Name"]: one["Status"] for one in listed}
-    diagnosis = _or_none(api, "/v1/status/diagnosis") or {}
+    diagnosis = _or_none(api, command_calls.diagnosis()) or {}
     living = [one for one in listed if one["Status"] == ALIVE and "Release" in diagnosis]
     is_cut_off = any(each["Kind"] in NO_CALLS and each["Node"] == name for each in diagnosis.get("Findings") or ())
-    leader = "" if is_cut_off else _or_none(api, "/v1/status/leader") or ""
+    leader = "" if is_cut_off else _or_none(api, call(Operator.leader)) or ""
     rows, unread = _nodes(api) if leader else ([], None)
     is_refused = unread is not None and unread.status == 403
-    checks = (_or_none(api, f"/v1/health/node/{name}") or []) if leader and not unread else []
+    checks = (_or_none(api, call(Health.node_checks, name)) or []) if leader and not unread else []
     alone = not any(state == ALIVE for other, state in members.items() if other != name)
     join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if alone else []
     own, port = told.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
@@ -197,7 +204,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
 def _nodes(api: API) -> tuple[Any, APIError | None]:
     """The catalog's nodes, or none and why."""
     try:
-        return api.get("/v1/catalog/nodes").expect_ok().json(), None
+        return api.json(call(Catalog.nodes)), None
     except APIError as error:
         return [], error
 
@@ -211,10 +218,10 @@ def _release(tags: Mapping[str, str]) -> str:
     return "an earlier pyconsul" if build == f"{CONSUL_VERSION}:" else f"Consul {build.partition(':')[0]}"
 
 
-def _or_none(api: API, path: str) -> Any:
+def _or_none(api: API, read: Call[Any]) -> Any:
     """An answer that may be refused while there is no leader."""
     try:
-        return api.get(path).expect_ok().json()
+        return api.json(read)
     except APIError:
         return None
 
@@ -345,7 +352,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(f"Invalid format {form!r}: it is pretty or json")
     problems: list[str] = []
     outcome = _awaited(
-        lambda: (replace(api, timeout_s=ANSWER_S) for api in clients(context, problems)),
+        lambda: (dataclasses.replace(api, timeout_s=ANSWER_S) for api in clients(context, problems)),
         seconds(parse_duration(context.text("wait"))),
     )
     if ACL_ADVICE in outcome.faults:

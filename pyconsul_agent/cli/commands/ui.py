@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
+from urllib.parse import quote
 
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.calls import Call
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR
 from pyconsul_agent.cli.failures import Failure, at_most, failing
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.recovery_token import clients
 
 CURE = "run this as root on a server, or give a token with acl:write"
@@ -24,15 +28,16 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             raise Failure("Error: this agent serves no web interface: set ui_config { enabled = true } and reload it")
         if api.connection.unix_path:
             raise Failure("Error: a browser cannot open a Unix socket: give -http-addr with a host and a port")
-        address = api.url(f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/"))
-        answer = api.request("POST", "/v1/internal/ui/login-code")
+        path = f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
+        address = api.url(Call("GET", quote(path), bytes, {}))
+        answer = api.reply(command_calls.login_code())
         if answer.status == 404:
             context.say(address)
             context.err.write("This address logs nobody in: only enrolled agents make login codes.\n")
             return 0
         if answer.status == 403:
             raise Failure(f"Error: the token may not make a login code: {CURE}")
-        made = answer.expect_ok().json()
+        made = decoded(expect_ok(answer).body)
     context.say(f"{address}#login={made['Code']}")
     context.err.write(f"It logs one browser in as an administrator, within {made['TTL'] // 60} minutes.\n")
     return 0
@@ -42,8 +47,8 @@ def _accepted(context: Context) -> tuple[API, Any]:
     """The first client that the agent tells about itself, and what it tells. Raises APIError and Failure."""
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
-        if (answer := api.get("/v1/agent/self")).status != 403:
-            return api, answer.expect_ok().json()
+        if (answer := api.reply(call(LocalAgent.info))).status != 403:
+            return api, decoded(expect_ok(answer).body)
     raise Failure(f"Error: {'; '.join([answer.body.decode(errors='replace').strip(), *problems, CURE])}")
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.version import first_with
 
@@ -22,12 +23,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Too many arguments (expected 0)")
     if context.on("billable") and context.on("connect"):
         return context.complain("Cannot specify both -billable and -connect")
-    query = {"global": ""} if context.on("all-datacenters") else {}
+    counting = call(Operator.usage).with_query({"global": context.on("all-datacenters")})
     with failing("Error fetching usage information", APIError):
-        answer = context.api().get("/v1/operator/usage", query)
-        if answer.status == 404:
-            return context.complain(f"The agent needs present_version {first_with('operator_usage')} or later for this")
-        usage = dict(sorted(answer.expect_ok().json()["Usage"].items()))
+        answer = context.api().json(counting, absent=404)
+    if answer is None:
+        return context.complain(f"The agent needs present_version {first_with('operator_usage')} or later for this")
+    usage = dict(sorted(answer["Usage"].items()))
     sections = [] if context.on("connect") else [_summary(usage), _billable(usage), _nodes(usage)]
     if not context.on("billable"):
         sections.append(_connect(usage))

@@ -9,11 +9,13 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.calls import Call, Unchecked, escaped
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.version import PRESENTABLE, first_with
 from pyconsul_agent.watch.handler import environment
 from pyconsul_agent.watch.plan import BadWatch, Failure, News, Plan, parse
@@ -47,7 +49,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if context.text("filter") and (refusal := _filter_refusal(api)):
         return context.complain(refusal)
     try:
-        api.get("/v1/agent/self").expect_ok()
+        api.body(call(LocalAgent.info))
     except APIError as error:  # later failures are waited for; at the start somebody must learn of it
         if error.status != 403:  # a watch needs no right on the agent
             return context.complain(f"Error querying Consul agent: {error}")
@@ -69,8 +71,7 @@ def _filter_refusal(api: API) -> str:
     """compat: 1.10.11 has no `-filter` here, and its servers would ignore one for the type `services`."""
     hint = f"-filter needs an agent with present_version {first_with('watch_filter')} or later."
     try:
-        answer = api.get("/v1/agent/version")
-        shown = {} if answer.status == 404 else answer.expect_ok().json()
+        shown = api.json(call(LocalAgent.version), absent=404) or {}
     except APIError as error:
         shown, hint = {}, f"{hint} Error querying Consul agent: {error}"
     version = shown.get("HumanVersion")
@@ -92,9 +93,10 @@ def _next(context: Context, api: API, plan: Plan) -> News:
     """Ask until there is news; failures are logged, and waited for."""
     while True:
         request = plan.request()
+        query = {name: value or [""] for name, value in request.query.items()}  # only in a list is "" sent
         # What the flags share (datacenter, stale) is in the API's own query already.
         try:
-            answer = api.get(request.path, dict(request.query))
+            answer = api.reply(Call("GET", escaped(Unchecked(request.path)), bytes, query))
             outcome = plan.answered(answer.status, answer.index, answer.body)
         except APIError as error:
             outcome = plan.failed(str(error))

@@ -267,7 +267,7 @@ SHOWN = ("CheckID", "Name", "Status", "Notes", "ServiceID", "ServiceName", "Serv
 def registered(files, monkeypatch):
     """What `services register` sends for the file."""
     sent = []
-    api = SimpleNamespace(perform=lambda failed, method, path, query=None, body=None: sent.append(body))
+    api = SimpleNamespace(perform=lambda failed, call: sent.append(call.body))
     monkeypatch.setattr(http_api, "api_of", lambda *_: api)
     errors = io.StringIO()
     code = main(

@@ -5,8 +5,9 @@ import json
 
 import pytest
 
+from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.commands import cluster
-from pyconsul_agent.cli.http_api import API, APIError, Response
+from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.wire.join_token import JoinToken, digest_of
 
@@ -22,14 +23,14 @@ def run(tmp_path, monkeypatch):
     def command(words, arguments, *answers):
         left, asked = list(answers), []
 
-        def request(self, method, path, query=None, body=None):
-            asked.append((self.connection.token, method, json.loads(body or "null")))
+        def request(self, call):
+            asked.append((self.connection.token, call.method, json.loads(call.body or "null")))
             answer = left.pop(0)
             if isinstance(answer, BaseException):
                 raise answer
-            return answer if isinstance(answer, Response) else Response(200, json.dumps(answer).encode())
+            return answer if isinstance(answer, Reply) else Reply(200, 0, json.dumps(answer).encode())
 
-        monkeypatch.setattr(API, "request", request)
+        monkeypatch.setattr(API, "reply", request)
         out, err = io.StringIO(), io.StringIO()
         line = ["cluster", *words.split(), f"-data-dir={tmp_path}", *arguments]
         return main(line, out=out, err=err, stdin=io.BytesIO(), environ={}), out.getvalue(), err.getvalue(), asked
@@ -48,8 +49,8 @@ def test_a_new_token_is_alone_on_standard_output(run):
 
 
 def test_a_new_token_waits_for_a_first_server_that_is_starting(run):
-    denied = Response(403, b"Permission denied")
-    starting = APIError("connection refused"), Response(500, b"No cluster leader"), denied, denied
+    denied = Reply(403, 0, b"Permission denied")
+    starting = APIError("connection refused"), Reply(500, 0, b"No cluster leader"), denied, denied
     assert run("token", [], *starting, {"Token": "PYC1-x"})[:3] == (0, "PYC1-x\n", "")
     code, _, errors, asked = run("token", ["-token=mine"], denied)
     assert (code, len(asked)) == (1, 1) and "Permission denied" in errors
@@ -66,12 +67,12 @@ def test_the_list_shows_ends_and_uses(run):
 
 
 def test_an_agent_that_is_not_enrolled_is_named(run):
-    code, _, err, _ = run("token", [], Response(404, b""))
+    code, _, err, _ = run("token", [], Reply(404, 0, b""))
     assert code == 1 and "not founded with `agent -init`" in err
 
 
 def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_token(run):
-    denied = Response(403, b"ACL not found")
+    denied = Reply(403, 0, b"ACL not found")
     answers = progress(2, "shut", "", {"id": "mine"}), denied, denied, progress(3, "spread", "a"), progress(6, "", "")
     code, out, _, _ = run("remove", ["c"], *answers)
     assert code == 0
@@ -87,8 +88,8 @@ def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_tok
 
 
 def test_a_removal_whose_answer_is_lost_with_the_removed_server_is_asked_again(run):
-    assert run("remove", ["c"], Response(500, b"EOF"), progress(2, "shut", ""), progress(6, "", ""))[0] == 0
-    code, _, err, _ = run("remove", ["c"], *[Response(500, b"no quorum")] * (cluster.REMOVAL_REPEATS_MAX + 1))
+    assert run("remove", ["c"], Reply(500, 0, b"EOF"), progress(2, "shut", ""), progress(6, "", ""))[0] == 0
+    code, _, err, _ = run("remove", ["c"], *[Reply(500, 0, b"no quorum")] * (cluster.REMOVAL_REPEATS_MAX + 1))
     assert (code, err) == (1, "Error: no quorum\n")
 
 
@@ -118,7 +119,7 @@ def test_credentials_are_for_their_owner_alone_and_say_when_they_end(run, tmp_pa
 
 def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_renewal(run, tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
-    assert run("credentials", ["x", f"-out={first}"], Response(500, b"EOF"))[0] == 1
+    assert run("credentials", ["x", f"-out={first}"], Reply(500, 0, b"EOF"))[0] == 1
     key = contents(first)["key.pem"]
     assert run("credentials", ["x", f"-out={first}"], ISSUED)[0] == 0
     written = contents(first)
@@ -153,12 +154,12 @@ def test_a_removal_says_that_a_join_token_is_revoked(run):
 
 
 def test_without_a_leader_a_removal_ends_at_once_and_names_the_cure(run):
-    code, _, err, asked = run("remove", ["c"], Response(500, b"No cluster leader"))
+    code, _, err, asked = run("remove", ["c"], Reply(500, 0, b"No cluster leader"))
     assert (code, len(asked)) == (1, 1) and err.startswith("Error: No cluster leader; `troubleshoot` says why")
 
 
 def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
-    slow, leaderless = [progress(2, "spread", "")] * 2 * cluster.QUIET_POLLS, [Response(500, b"No cluster leader")] * 2
+    slow, leaderless = [progress(2, "spread", "")] * 2 * cluster.QUIET_POLLS, [Reply(500, 0, b"No cluster leader")] * 2
     out = run("rotate ca", [], *slow, *leaderless, progress(5, "", ""))[1]
     assert out.splitlines()[1:4] == ["    (waiting for a)", "    (waiting for a leader)", "a: up"]
 

@@ -134,7 +134,7 @@ def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeyp
     def refused(*_):
         raise APIError("connection refused")
 
-    monkeypatch.setattr(API, "get", refused)
+    monkeypatch.setattr(API, "reply", refused)
     monkeypatch.setattr("time.sleep", lambda _: monkeypatch.undo())
     (tmp_path / name_at(2)).write_bytes(ARCHIVE)
     cluster = Cluster()

@@ -5,14 +5,15 @@ import json
 
 import pytest
 
-from pyconsul_agent.cli.http_api import API, Response
+from pyconsul_agent.api.transport import Reply
+from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.main import main
 
-CODE = Response(200, b'{"Code": "once", "TTL": 300}')
+CODE = Reply(200, 0, b'{"Code": "once", "TTL": 300}')
 
 
 def itself(**ui_config):
-    return Response(200, json.dumps({"DebugConfig": {"UIConfig": ui_config}}).encode())
+    return Reply(200, 0, json.dumps({"DebugConfig": {"UIConfig": ui_config}}).encode())
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def run(tmp_path, monkeypatch):
 
     def command(*answers):
         left, out, err = list(answers), io.StringIO(), io.StringIO()
-        monkeypatch.setattr(API, "request", lambda *_, **__: left.pop(0))
+        monkeypatch.setattr(API, "reply", lambda *_, **__: left.pop(0))
         code = main(["ui", f"-data-dir={tmp_path}"], out=out, err=err, stdin=io.BytesIO(), environ={})
         return code, out.getvalue(), err.getvalue()
 
@@ -34,7 +35,7 @@ def test_the_code_is_in_the_fragment_which_no_server_is_sent(run, path):
 
 
 def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
-    code, out, err = run(itself(Enabled=True, ContentPath="/ui/"), Response(404, b""))
+    code, out, err = run(itself(Enabled=True, ContentPath="/ui/"), Reply(404, 0, b""))
     assert (code, out) == (0, "http://127.0.0.1:8500/ui/\n")
     assert "logs nobody in" in err
 
@@ -43,8 +44,8 @@ def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
     ("answers", "cure"),
     [
         ([itself(Enabled=False)], "ui_config { enabled = true }"),
-        ([Response(403, b"ACL not found")] * 2, "ACL not found; run this as root on a server"),
-        ([itself(Enabled=True), Response(403, b"")], "give a token with acl:write"),
+        ([Reply(403, 0, b"ACL not found")] * 2, "ACL not found; run this as root on a server"),
+        ([itself(Enabled=True), Reply(403, 0, b"")], "give a token with acl:write"),
     ],
 )
 def test_a_refusal_is_one_line_with_the_cure(run, answers, cure):

@@ -89,15 +89,15 @@ ALLOWED: dict[str, set[str]] = {
     "sync": {"api", "embed", "env"},
     "pytest_plugin": {"sync", "embed", "env", "version"},
     "cli": {"api", "env", "config", "telemetry", "query", "watch", "wire", "structs", "errors", "version"},
-    "cli.commands.acl": {"acl", "cli", "wire", "errors"},
+    "cli.commands.acl": {"acl", "api", "cli", "wire", "errors"},
     "cli.commands.cluster_prepare": {"cli", "env", "runtime", "wire", "structs", "errors"},
     "cli.commands.connect_proxy": {"api", "cli", "proxy", "telemetry", "errors"},
-    "cli.commands.connect_envoy": {"cli", "cli.envoy_grpc", "xds", "structs", "errors"},
-    "cli.envoy_grpc": {"cli", "env", "xds"},
+    "cli.commands.connect_envoy": {"api", "cli", "cli.envoy_grpc", "xds", "structs", "errors"},
+    "cli.envoy_grpc": {"api", "cli", "env", "xds"},
     "cli.commands.validate": {"app", "cli", "config", "errors"},
     "cli.commands.agent": {"app", "cli", "env", "config", "telemetry", "structs", "errors", "version"},
     "cli.commands.install": {"cli", "cli.commands.agent", "config", "wire", "structs", "errors"},
-    "cli.commands.migrate": {"cli", "cli.commands.validate", "fsm", "state", "wire", "errors"},
+    "cli.commands.migrate": {"api", "cli", "cli.commands.validate", "fsm", "state", "wire", "errors"},
     "cli.commands.recover": {"app", "cli", "env", "telemetry", "errors"},
 }
 # folder -> what it may import of its own package, besides itself. A package's first level may import all its folders.
@@ -392,3 +392,8 @@ def test_the_agent_sleeps_where_no_mock_of_asyncio_reaches():
     outside = {"api", "cli", "proxy", "sim"}  # these run in the program's own time, or never inside another program
     files = (path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in outside)
     assert not [path for path in files if "asyncio.sleep(" in path.read_text()], "use env.timeouts.sleep"
+
+
+def test_commands_spell_no_route_of_their_own():
+    commands = Path(__file__).resolve().parents[3] / "pyconsul_agent" / "cli"
+    assert [path.name for path in commands.rglob("*.py") if '"/v1/' in path.read_text()] == []

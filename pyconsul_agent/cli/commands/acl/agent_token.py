@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
+from typing import Any
 
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import command, filled_data_of
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
-TYPES = {
+TYPES: dict[str, Any] = {
     "default": "default",
     "agent": "agent",
     "master": "agent_master",
@@ -36,8 +38,7 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     secret = filled_data_of(context, source, "Error! ").strip()
     if not secret.isprintable():  # such as the whole output of `acl token create`
         raise Failure("Error! The token has several lines or control characters; give the SecretID alone")
-    body = json.dumps({"Token": secret}).encode()
-    context.api().perform(f"Failed to set ACL token {quote(kind)}", "PUT", f"/v1/agent/token/{TYPES[kind]}", body=body)
+    context.api().perform(f"Failed to set ACL token {quote(kind)}", call(LocalAgent.set_token, TYPES[kind], secret))
     context.say(f"ACL token {quote(kind)} set successfully")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.output import Layout, json_text, labelled, metadata, picked
 from pyconsul_agent.cli.commands.acl.shared import (
@@ -17,10 +18,13 @@ from pyconsul_agent.cli.commands.acl.shared import (
     data_of,
     delete,
     given,
+    read_of,
     required,
+    write_of,
 )
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, quote
 
 FIELDS = {
@@ -81,12 +85,12 @@ def _config(context: Context) -> Row:
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
     method = _changed(context, {"Type": required(context, "type"), "Name": required(context, "name")})
-    ONE.show(context, ask(context, "Failed to create new auth method", "PUT", "auth-method", method))
+    ONE.show(context, ask(context, "Failed to create new auth method", write_of("auth-method", None, method)))
 
 
 def _stored(context: Context, name: str, failed: str) -> Row:
     absent = f"Auth method not found with name {quote(name)}"
-    return dict(ask(context, failed, "GET", f"auth-method/{name}", absent=absent))
+    return dict(ask(context, failed, read_of("auth-method", name), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -95,14 +99,14 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the auth method list", "GET", "auth-methods"))
+    LISTED.show_all(context, ask(context, "Failed to retrieve the auth method list", call(ACL.auth_methods)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     name = required(context, "name", "Cannot update an auth method without specifying the -name parameter")
     stored = _stored(context, name, "Error when retrieving current auth method")
     method = _changed(context, {"Type": stored["Type"]} if context.on("no-merge") else stored)
-    ONE.show(context, ask(context, f"Error updating auth method {quote(name)}", "PUT", f"auth-method/{name}", method))
+    ONE.show(context, ask(context, f"Error updating auth method {quote(name)}", write_of("auth-method", name, method)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants
 from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked
@@ -17,9 +18,12 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     given,
+    read_of,
     required,
+    write_of,
 )
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
 FIELDS = {"Description": "description", "BindType": "bind-type", "BindName": "bind-name"}
@@ -55,7 +59,7 @@ def _new(context: Context, method: str) -> Row:
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
     rule = _new(context, required(context, "method"))
-    ONE.show(context, ask(context, "Failed to create new binding rule", "PUT", "binding-rule", rule))
+    ONE.show(context, ask(context, "Failed to create new binding rule", write_of("binding-rule", None, rule)))
 
 
 def _id(context: Context, missing: str) -> str:
@@ -64,7 +68,7 @@ def _id(context: Context, missing: str) -> str:
 
 def _stored(context: Context, rule_id: str, failed: str) -> Row:
     absent = f"Binding rule not found with ID {quote(rule_id)}"
-    return dict(ask(context, failed, "GET", f"binding-rule/{rule_id}", absent=absent))
+    return dict(ask(context, failed, read_of("binding-rule", rule_id), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -73,8 +77,8 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    failed, query = "Failed to retrieve the binding rule list", given(context, {"authmethod": "method"})
-    LISTED.show_all(context, ask(context, failed, "GET", "binding-rules", query=query))
+    listing = call(ACL.binding_rules, context.text("method"))
+    LISTED.show_all(context, ask(context, "Failed to retrieve the binding rule list", listing))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
@@ -82,7 +86,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     stored = _stored(context, rule_id, "Error when retrieving current binding rule")
     rule = _new(context, stored["AuthMethod"]) if context.on("no-merge") else _changed(context, stored)
     failed = f"Error updating binding rule {quote(rule_id)}"
-    ONE.show(context, ask(context, failed, "PUT", f"binding-rule/{rule_id}", rule))
+    ONE.show(context, ask(context, failed, write_of("binding-rule", rule_id, rule)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

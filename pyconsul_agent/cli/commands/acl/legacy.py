@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.acl.translate import translate
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, filled_data_of
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import DecodeError
 
 TOKEN_SECRET = Flag("token-secret", "bool", "The legacy token is named by its SecretID.")
@@ -17,10 +19,10 @@ TOKEN_SECRET = Flag("token-secret", "bool", "The legacy token is named by its Se
 def rules_of_token(context: Context, name: str, failed: str) -> str:
     """The rules of the legacy token with this accessor, or with -token-secret this secret."""
     if context.on("token-secret"):
-        api, path = context.api().with_token(name.strip()), "self"
+        api, read = context.api().with_token(name.strip()), call(ACL.own_token)
     else:
-        api, path = context.api(), TOKEN.full_id(context, name.strip())
-    token = api.read(f"{failed}Error reading token", f"/v1/acl/token/{path}")
+        api, read = context.api(), call(ACL.token, TOKEN.full_id(context, name.strip()))
+    token = api.read(f"{failed}Error reading token", read)
     if not token.get("Rules"):
         raise Failure(f"{failed}Token is not a legacy token with rules")
     return str(token["Rules"])

@@ -7,10 +7,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import ask, command, file_text, required
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 
 
 def _login(context: Context, arguments: Sequence[str]) -> None:
@@ -23,7 +25,7 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
     bearer = file_text(source).strip()
     if not bearer:
         raise Failure(f"No bearer token found in {source}")
-    body = {"AuthMethod": method, "BearerToken": bearer, "Meta": context.pairs("meta")}
+    login = call(ACL.login, method, bearer, meta=context.pairs("meta"))
     # No token is sent: CONSUL_HTTP_TOKEN_FILE may well name the sink, which is not there yet.
     context.environ = {name: value for name, value in context.environ.items() if name != "CONSUL_HTTP_TOKEN_FILE"}
     path = Path(sink)
@@ -35,7 +37,7 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
         descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
         try:
             with open(descriptor, "w", encoding="utf-8") as file:
-                file.write(ask(context, "Error logging in", "POST", "login", body)["SecretID"])
+                file.write(ask(context, "Error logging in", login)["SecretID"])
                 file.flush()
                 os.fsync(descriptor)
             os.replace(temporary, path)
@@ -48,7 +50,7 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
 def _logout(context: Context, arguments: Sequence[str]) -> None:
     if arguments:
         raise Failure("Should have no non-flag arguments.")
-    ask(context, "Error destroying token", "POST", "logout")
+    ask(context, "Error destroying token", call(ACL.logout))
 
 
 LOGIN = command(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.acl.review import review
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET, rules_of_token, translated
 from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked
@@ -19,10 +20,13 @@ from pyconsul_agent.cli.commands.acl.shared import (
     delete,
     filled_data_of,
     given,
+    read_of,
     required,
+    write_of,
 )
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -66,11 +70,11 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     if context.text("from-token"):
         rules = translated(rules_of_token(context, rules, failed), failed)
     policy = given(context, FIELDS) | {"Rules": rules}
-    _show(context, ask(context, "Failed to create new policy", "PUT", "policy", policy))
+    _show(context, ask(context, "Failed to create new policy", write_of("policy", None, policy)))
 
 
 def _stored(context: Context, policy_id: str) -> Row:
-    return dict(ask(context, f"Error reading policy {quote(policy_id)}", "GET", f"policy/{policy_id}"))
+    return dict(ask(context, f"Error reading policy {quote(policy_id)}", read_of("policy", policy_id)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -78,7 +82,7 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the policy list", "GET", "policies"))
+    LISTED.show_all(context, ask(context, "Failed to retrieve the policy list", call(ACL.policies)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
@@ -87,7 +91,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     policy |= {field: context.given[flag] for field, flag in FIELDS.items() if flag in context.given}
     if "rules" in context.given:
         policy["Rules"] = filled_data_of(context, context.text("rules"), "Error loading data source: ")
-    _show(context, ask(context, f"Error updating policy {quote(policy_id)}", "PUT", f"policy/{policy_id}", policy))
+    _show(context, ask(context, f"Error updating policy {quote(policy_id)}", write_of("policy", policy_id, policy)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants
 from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked
@@ -17,10 +18,13 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     given,
+    read_of,
     required,
+    write_of,
 )
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
 FIELDS = {"Name": "name", "Description": "description"}
@@ -47,34 +51,36 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity "
             "at least once"
         )
-    ONE.show(context, ask(context, "Failed to create new role", "PUT", "role", given(context, FIELDS) | granted))
+    ONE.show(
+        context, ask(context, "Failed to create new role", write_of("role", None, given(context, FIELDS) | granted))
+    )
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     if context.text("id"):
         key = ROLE.full_id(context, context.text("id"))
-        path, absent = f"role/{key}", f"Role not found with ID {quote(key)}"
+        read, absent = read_of("role", key), f"Role not found with ID {quote(key)}"
     else:
         key = required(context, "name", "Must specify either the -id or -name parameters")
-        path, absent = f"role/name/{key}", f"Role not found with name {quote(key)}"
-    ONE.show(context, ask(context, f"Error reading role {quote(key)}", "GET", path, absent=absent))
+        read, absent = read_of("role", key, by_name=True), f"Role not found with name {quote(key)}"
+    ONE.show(context, ask(context, f"Error reading role {quote(key)}", read, absent=absent))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the role list", "GET", "roles"))
+    LISTED.show_all(context, ask(context, "Failed to retrieve the role list", call(ACL.roles)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     role_id = ROLE.full_id(
         context, required(context, "id", "Cannot update a role without specifying the -id parameter")
     )
-    named, path, absent = grants.of_flags(context), f"role/{role_id}", f"Role not found with ID {quote(role_id)}"
-    stored = ask(context, "Error when retrieving current role", "GET", path, absent=absent)
+    named, absent = grants.of_flags(context), f"Role not found with ID {quote(role_id)}"
+    stored = ask(context, "Error when retrieving current role", read_of("role", role_id), absent=absent)
     role = ({} if context.on("no-merge") else stored) | given(context, FIELDS)
     if "TemplatedPolicies" in named:
         role.pop("TemplatedPolicies", None)
     role = grants.merged(grants.merged(role, named), grants.of_flags(context, "append-"))
-    ONE.show(context, ask(context, f"Error updating role {quote(role_id)}", "PUT", path, role))
+    ONE.show(context, ask(context, f"Error updating role {quote(role_id)}", write_of("role", role_id, role)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

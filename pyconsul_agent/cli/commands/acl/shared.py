@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from pyconsul_agent.api.acl import ACL, lookup, removal, storing
+from pyconsul_agent.api.calls import Call, Unchecked
+from pyconsul_agent.api.rows import document
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.documents import text_of
@@ -56,22 +58,22 @@ def given(context: Context, fields: Mapping[str, str]) -> Row:
     return {field: context.values[flag] for field, flag in fields.items() if context.values[flag]}
 
 
-def ask(
-    context: Context,
-    failed: str,
-    method: str,
-    path: str,
-    body: Row | None = None,
-    *,
-    query: Mapping[str, str] | None = None,
-    absent: str = "",
-) -> Any:
-    """The answer to a request below /v1/acl/. `failed` goes before an error; `absent` is the whole text for a 404."""
-    data = None if body is None else json.dumps(body).encode()
+def ask(context: Context, failed: str, request: Call[Any], *, absent: str = "") -> Any:
+    """The JSON of the answer. `failed` goes before an error; `absent` is the whole text for a 404."""
     try:
-        return context.api().request(method, f"/v1/acl/{path}", query, data).expect_ok().json()
+        return context.api().json(request)
     except APIError as error:
         raise Failure(absent if absent and error.status == 404 else f"{failed}: {error}") from None
+
+
+def read_of(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
+    """The read of one object."""
+    return lookup(kind, Unchecked(key), document, {}, by_name=by_name)
+
+
+def write_of(kind: str, key: str | None, row: Row) -> Call[Any]:
+    """The write of an object with all the fields of `row`; without a `key`, of a new one."""
+    return storing(kind, None if key is None else Unchecked(key), document, {}).with_body(row)
 
 
 def data_of(context: Context, source: str, failed: str) -> str:
@@ -109,7 +111,7 @@ class Kind(Record):
     """Objects that have an ID. `builtin` maps the names that may stand for an ID."""
 
     noun: str
-    list_path: str
+    listing: Call[Any]
     builtin: Mapping[str, str]
     id_field: str = "ID"
 
@@ -118,7 +120,7 @@ class Kind(Record):
         if start in self.builtin or len(start) == UUID_CHARACTERS:
             return self.builtin.get(start, start)
         failed, noun = failed or f"Error determining {self.noun} ID", self.noun.split()[-1]
-        ids = (row[self.id_field] for row in ask(context, failed, "GET", self.list_path))
+        ids = (row[self.id_field] for row in ask(context, failed, self.listing))
         found: list[str] = [each for each in ids if each.startswith(start)]
         if len(found) > 1:
             raise Failure(f"{failed}: Partial {noun} ID is not unique")
@@ -131,7 +133,7 @@ class Kind(Record):
         if context.text("id"):
             return self.full_id(context, context.text("id"))
         name, failed = required(context, "name", missing), f"Error determining {self.noun} ID"
-        for row in ask(context, failed, "GET", self.list_path):
+        for row in ask(context, failed, self.listing):
             if row["Name"] == name:
                 return str(row["ID"])
         raise Failure(f"{failed}: No such {self.noun} with name {name}")
@@ -141,20 +143,20 @@ class Kind(Record):
         return Flag("id", "string", f"{self.id_field} of the {self.noun}, or a unique prefix of it.")
 
 
-TOKEN = Kind("token", "tokens", {"anonymous": "00000000-0000-0000-0000-000000000002"}, "AccessorID")
+TOKEN = Kind("token", call(ACL.tokens), {"anonymous": "00000000-0000-0000-0000-000000000002"}, "AccessorID")
 POLICY = Kind(
     "policy",
-    "policies",
+    call(ACL.policies),
     {
         "global-management": "00000000-0000-0000-0000-000000000001",
         "builtin/global-read-only": "00000000-0000-0000-0000-000000000002",
     },
 )
-ROLE = Kind("role", "roles", {})
-BINDING_RULE = Kind("binding rule", "binding-rules", {})
+ROLE = Kind("role", call(ACL.roles), {})
+BINDING_RULE = Kind("binding rule", call(ACL.binding_rules), {})
 
 
 def delete(context: Context, noun: str, key: str) -> None:
     """Delete an object and say so."""
-    ask(context, f"Error deleting {noun} {quote(key)}", "DELETE", f"{noun.replace(' ', '-')}/{key}")
+    ask(context, f"Error deleting {noun} {quote(key)}", call(removal, noun.replace(" ", "-"), key, {}))
     context.say(f"{noun.capitalize()} {quote(key)} deleted successfully")

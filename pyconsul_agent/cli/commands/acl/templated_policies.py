@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants, policies
 from pyconsul_agent.cli.commands.acl.output import Layout, json_text, labelled
-from pyconsul_agent.cli.commands.acl.shared import FORMAT, Row, ask, command, required
+from pyconsul_agent.cli.commands.acl.shared import FORMAT, Row, ask, command, read_of, required
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
 
 
@@ -29,22 +31,22 @@ ONE = Layout("TemplateName Schema Template Description", _text)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    found = ask(context, "Failed to retrieve the templated policies list", "GET", "templated-policies")
+    found = ask(context, "Failed to retrieve the templated policies list", call(ACL.templates))
     context.say(json_text(found) if context.text("format") == "json" else "\n".join(sorted(found)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     name = required(context, "name", "Must specify the -name parameter")
     failed = f"Error reading templated policy {quote(name)}"
-    ONE.show(context, ask(context, failed, "GET", f"templated-policy/name/{name}"))
+    ONE.show(context, ask(context, failed, read_of("templated-policy", name, by_name=True)))
 
 
 def _preview(context: Context, arguments: Sequence[str]) -> None:
     found = grants.templates(context, "name", "file")
     if len(found) != 1:
         raise Failure(f"Must specify exactly one templated policy with -name or -file, got {len(found)}")
-    path, variables = f"templated-policy/preview/{found[0]['TemplateName']}", found[0]["TemplateVariables"] or {}
-    policies.ONE.show(context, ask(context, "Failed to generate the templated policy preview", "POST", path, variables))
+    preview = call(ACL.preview_template, found[0]["TemplateName"]).with_body(found[0]["TemplateVariables"] or {})
+    policies.ONE.show(context, ask(context, "Failed to generate the templated policy preview", preview))
 
 
 _NAME = Flag("name", "string", "Name of the templated policy, such as builtin/service.")

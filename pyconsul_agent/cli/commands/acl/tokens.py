@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from textwrap import indent
 
+from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants, policies, roles
 from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked, time_text
@@ -19,11 +21,13 @@ from pyconsul_agent.cli.commands.acl.shared import (
     data_of,
     delete,
     given,
+    read_of,
     required,
+    write_of,
 )
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import APIError, call, decoded
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 
 MERGE_FLAGS = {
@@ -75,9 +79,7 @@ def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
         secret = data_of(context, source, "Error reading provided token: ").strip()
         if not secret:
             raise Failure("Error reading provided token: it is empty")
-    token = ask(
-        context, "Failed ACL bootstrapping", "PUT", "bootstrap", {"BootstrapSecret": secret} if secret else None
-    )
+    token = ask(context, "Failed ACL bootstrapping", call(ACL.bootstrap, secret))
     ONE.show(context, token)
     if secret and token["SecretID"] != secret:
         raise Failure("These servers take no chosen secret. They are bootstrapped with the token above: keep it.")
@@ -95,7 +97,7 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     )
     if context.text("expires-ttl"):
         token["ExpirationTTL"] = int(parse_duration(context.text("expires-ttl")))
-    ONE.show(context, ask(context, "Failed to create new token", "PUT", "token", token | granted))
+    ONE.show(context, ask(context, "Failed to create new token", write_of("token", None, token | granted)))
 
 
 def _accessor(context: Context, missing: str = "Must specify the -id parameter") -> str:
@@ -107,10 +109,10 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
         _read_expanded(context)
         return
     if context.on("self"):
-        ONE.show(context, ask(context, "Error reading token", "GET", "token/self"))
+        ONE.show(context, ask(context, "Error reading token", call(ACL.own_token)))
         return
     accessor = _accessor(context)
-    ONE.show(context, ask(context, f"Error reading token {quote(accessor)}", "GET", f"token/{accessor}"))
+    ONE.show(context, ask(context, f"Error reading token {quote(accessor)}", read_of("token", accessor)))
 
 
 def _read_expanded(context: Context) -> None:
@@ -118,7 +120,7 @@ def _read_expanded(context: Context) -> None:
         raise Failure("Cannot use both -expanded and -self: name the token with -accessor-id")
     accessor = _accessor(context)
     token = ask(
-        context, f"Error reading token {quote(accessor)}", "GET", f"token/{accessor}", query={"expanded": "true"}
+        context, f"Error reading token {quote(accessor)}", read_of("token", accessor).with_query({"expanded": True})
     )
     if "ResolvedByAgent" not in token:
         raise Failure("This agent cannot expand tokens: Consul can since 1.12")
@@ -126,12 +128,12 @@ def _read_expanded(context: Context) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the token list", "GET", "tokens"))
+    LISTED.show_all(context, ask(context, "Failed to retrieve the token list", call(ACL.tokens)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     accessor = _accessor(context, "Cannot update a token without specifying the -id parameter")
-    token = ask(context, "Error when retrieving current token", "GET", f"token/{accessor}")
+    token = ask(context, "Error when retrieving current token", read_of("token", accessor))
     if context.on("upgrade-legacy"):
         if not token.get("Rules"):
             raise Failure("Can't use -upgrade-legacy on a non-legacy token")
@@ -144,20 +146,20 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         if not merges and (field in named or not keeps):
             token.pop(field, None)
     token = grants.merged(grants.merged(token, named), appended) | given(context, {"Description": "description"})
-    ONE.show(context, ask(context, f"Failed to update token {accessor}", "PUT", f"token/{accessor}", token))
+    ONE.show(context, ask(context, f"Failed to update token {accessor}", write_of("token", accessor, token)))
 
 
 def _is_later(context: Context) -> bool:
     """Whether the agent presents a later version than 1.10. Consul 1.10 itself lacks the route."""
     with failing("Error querying Consul agent", APIError):
-        answer = context.api().get("/v1/agent/version")
-        return answer.status == 200 and not answer.json().get("HumanVersion", "1.10.").startswith("1.10.")
+        answer = context.api().reply(call(LocalAgent.version))
+        return answer.status == 200 and not decoded(answer.body).get("HumanVersion", "1.10.").startswith("1.10.")
 
 
 def _clone(context: Context, arguments: Sequence[str]) -> None:
     accessor = _accessor(context, "Cannot update a token without specifying the -id parameter")
-    body = {"Description": context.text("description")}
-    ONE.show(context, ask(context, "Error cloning token", "PUT", f"token/{accessor}/clone", body))
+    cloning = call(ACL.clone_token, accessor, description=context.text("description"))
+    ONE.show(context, ask(context, "Error cloning token", cloning))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -1,0 +1,52 @@
+"""Calls that only the command line makes. The client does not offer them as operations."""
+
+from __future__ import annotations
+
+from pyconsul_agent.api.calls import Call, escaped, reading, writing
+from pyconsul_agent.api.rows import Document, document, documents
+
+
+def monitor(level: str, *, as_json: bool = False) -> Call[bytes]:
+    """The agent's log, without end."""
+    return reading("/v1/agent/monitor", bytes, {}, {"loglevel": level, "logjson": as_json}, is_raw=True)
+
+
+def profile(name: str) -> Call[bytes]:
+    """A profile of the agent, such as "heap"."""
+    return reading(f"/debug/pprof/{escaped(name)}", bytes, {}, is_raw=True)
+
+
+def diagnosis() -> Call[Document]:
+    """The agent's findings about itself and its cluster."""
+    return reading("/v1/status/diagnosis", document, {})
+
+
+def node_with_services(node: str) -> Call[Document]:
+    """A node with its services by ID. Unlike `Catalog.node`, it works before Consul 1.7."""
+    return reading(f"/v1/catalog/node/{escaped(node)}", document, {})
+
+
+def intention_by_id(method: str, id: str) -> Call[Document]:
+    """GET, PUT or DELETE of an intention in the API of before Consul 1.9."""
+    return Call(method, f"/v1/connect/intentions/{escaped(id)}", document, {})
+
+
+def new_intention() -> Call[Document]:
+    """The creation of an intention that gets an ID."""
+    return writing("POST", "/v1/connect/intentions", document, {})
+
+
+def may_write(keys: list[str]) -> Call[list[Document]]:
+    """For each key, whether the token may write it."""
+    questions = [{"Resource": "key", "Segment": key, "Access": "write"} for key in keys]
+    return writing("POST", "/v1/internal/acl/authorize", documents, {}, questions)
+
+
+def login_code() -> Call[Document]:
+    """A new code that logs one browser in to the web interface."""
+    return writing("POST", "/v1/internal/ui/login-code", document, {})
+
+
+def enrollment(method: str, subject: str, body: Document | None = None) -> Call[Document]:
+    """A request about the "tokens", "machines", "rotation" or "credentials" of an enrolled cluster."""
+    return writing(method, f"/v1/operator/enrollment/{subject}", document, {}, body)

@@ -1,0 +1,204 @@
+"""`kv import`, and its dry run, which shows a diff and finds the keys that the agent would refuse."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.kv_calls import fits_a_path, read_any_key, write_any_key
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.kv import Pair, data_of
+from pyconsul_agent.cli.diffs import difference, printable
+from pyconsul_agent.cli.failures import at_most, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
+from pyconsul_agent.cli.terminal import Progress
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import GoStruct, wire
+from pyconsul_agent.version import of_release
+from pyconsul_agent.wire.go.documents import read, text_of
+from pyconsul_agent.wire.go.gojson_reader import decode, mismatch
+from pyconsul_agent.wire.go.gotypes import from_base64
+
+QUESTIONS_MAX = 64
+"""In one request for authorizations."""
+VALUE_BYTES_USUAL = 512 * 1024
+
+Sizes = Sequence[tuple[str, int]]
+"""Keys with a number of bytes."""
+EXPORTED = {"key", "flags", "session", "lockindex", "createindex", "modifyindex", "namespace", "partition"}
+"""What an entry may have beside its value, in lower case."""
+
+
+class Entry(GoStruct):
+    """One key of an export. The HTTP API says more of it, and by other letter case."""
+
+    key: str = wire("key", default="")
+    flags: int = wire("flags", default=0)
+    value: str = wire("value", default="")
+
+
+def run_import(context: Context, arguments: Sequence[str]) -> int:
+    """Write what `kv export` printed, or the HTTP API answered for a tree; nothing if an entry is malformed."""
+    if not arguments:
+        return context.complain("Error! Missing DATA argument")
+    at_most(arguments, 1, "Error! ")
+    if not (data := data_of(context, arguments[0])):
+        return context.complain("Error! Empty DATA argument")
+    with failing("Cannot unmarshal data", ValueError, DecodeError):
+        entries = _entries(data)
+    api = context.api()
+    prefix = context.text("prefix").rstrip("/")
+    keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
+    for key, entry in keyed:  # compat: Consul writes the keys before it
+        if problem := _malformed(key, entry):
+            return context.complain(problem)
+    if context.on("dry-run"):
+        return _compare(context, api, dict(keyed)) or _foresee(context, api, keyed)
+    # On a terminal the lines that follow say how far it is.
+    progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
+    with progress:
+        for key, entry in keyed:
+            # compat: for a key that no path reaches, Consul writes another key, or none.
+            api.perform(f"Error! Failed writing data for key {key}", _write(key, entry))
+            context.say(f"Imported: {key}")
+            progress.add(1)
+    return 0
+
+
+def _write(key: str, entry: Entry) -> Call[object]:
+    return call(write_any_key, key, from_base64(entry.value), entry.flags, {})
+
+
+def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
+    """What an import would change, as a diff."""
+    added = changed = 0
+    for key, entry in entries.items():
+        with failing(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
+            value, present = from_base64(entry.value), _present(api, key)
+        old, flags = (base64.b64decode(present["Value"] or ""), present["Flags"]) if present else (b"", 0)
+        if present and (old, flags) == (value, entry.flags):
+            continue
+        added, changed = added + (not present), changed + bool(present)
+        context.say(f"--- {printable(key) if present else '/dev/null'}\n+++ {printable(key)}")
+        if flags != entry.flags:
+            context.say(f"Flags: {flags} -> {entry.flags}")
+        context.out.writelines(f"{line}\n" for line in difference(old, value))
+    unchanged = len(entries) - added - changed
+    context.say(f"Dry run: {added} to add, {changed} to change, {unchanged} unchanged. Nothing was written.")
+    return 0
+
+
+def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
+    """Name the keys at which an import would stop."""
+    values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
+    requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not fits_a_path(key)]
+    with failing("Error! Cannot tell whether the import would succeed", APIError):
+        stops = [*_too_large(api, values, requests), *_forbidden(api, list(dict(keyed)))]
+    for key, reason in stops:
+        context.complain(f"Error! The import would stop at key {printable(key)}: {reason}")
+    return 1 if stops else 0
+
+
+def _present(api: API, key: str) -> Pair | None:
+    """A key that is not `_malformed`, as it is now. Raises APIError."""
+    read = call(read_any_key, key, {})
+    if fits_a_path(key):
+        return next(iter(api.json(read, absent=404) or ()), None)
+    answer = api.reply(read)
+    if answer.status == 409 and b"doesn't exist" in answer.body:
+        return None
+    results = decoded(expect_ok(answer).body)["Results"]
+    if not results:
+        raise APIError("Permission denied")
+    pair: Pair = results[0]["KV"]
+    return pair
+
+
+def _entries(data: bytes) -> list[Entry]:
+    """The keys of an export. Raises ValueError and DecodeError."""
+    doubts: list[str] = []
+    value = read(text_of(data), "json", doubts)
+    if doubts:
+        raise ValueError(doubts[0])  # one of two values would be lost
+    if not isinstance(value, list | None):
+        raise mismatch(value, "", "[]*impexp.Entry")
+    return [_entry(item, number) for number, item in enumerate(value or (), 1)]
+
+
+def _entry(item: object, number: int) -> Entry:
+    """One key of an export. Raises ValueError that says which."""
+    try:
+        entry = decode(Entry, item, lenient=True)
+        names = {name.lower() for name in item} if isinstance(item, dict) else set()
+        if "value" not in names and (unknown := names - EXPORTED):  # compat: Consul writes an empty value
+            raise ValueError(f'no "value", but the unknown member "{min(unknown)}"')
+        for name, place in item.items() if isinstance(item, dict) else ():
+            if name.lower() in ("namespace", "partition") and place not in (None, "", "default"):
+                raise ValueError(f"the {name.lower()} {json.dumps(place)} is a feature of Consul Enterprise")
+        if entry.flags < 0:
+            raise ValueError(f"json: cannot unmarshal number {entry.flags} into Go struct field .flags of type uint64")
+    except ValueError as error:
+        raise ValueError(f"{error} (entry {number})") from None
+    return entry
+
+
+def _malformed(key: str, entry: Entry) -> str:
+    """Why no agent would take a key; empty if one may."""
+    try:
+        from_base64(entry.value)
+    except ValueError as error:
+        return f"Error base 64 decoding value for key {key}: {error}"
+    if key.startswith("/"):
+        return f"Error! Failed writing data for key {key}: Invalid key. Key must not begin with a '/': {key}"
+    return "" if key else "Error! An entry has no key"
+
+
+def _too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
+    """The keys beyond a limit, with the reason. Raises APIError."""
+    answer = api.reply(call(LocalAgent.info))
+    shown = (decoded(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
+    most = shown.get("KVMaxValueSize") or VALUE_BYTES_USUAL
+    doubt = "" if shown else " by default (reading the agent's own takes agent:read)"
+    for key, size in values:
+        if size > most:
+            yield key, f"its value has {size} bytes, and limits.kv_max_value_size is {most}{doubt}"
+    if shown and _is_strict(shown.get("Version") or ""):
+        most = max(most, shown.get("TxnMaxReqLen") or 0)
+        for key, size in transactions:
+            if size > most:
+                yield key, f"its transaction has {size} bytes, and limits.txn_max_req_len is {most}"
+
+
+def _is_strict(version: str) -> bool:
+    """Whether an agent of this version leaves a transaction no room for the base64 of the largest value."""
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    return found is not None and of_release((int(found[1]), int(found[2]), int(found[3]))).strict_txn_size
+
+
+def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """The keys that the token may not write, with the reason. Raises APIError."""
+    for start in range(0, len(keys), QUESTIONS_MAX):
+        part = list(keys[start : start + QUESTIONS_MAX])
+        if (replies := api.json(command_calls.may_write(part), absent=401)) is None:  # ACLs are off
+            return
+        for key, reply in zip(part, replies, strict=True):
+            if not reply["Allow"]:
+                yield key, "the token lacks key:write"
+
+
+IMPORT = Command(
+    "consul kv import [DATA]",
+    "Writes a tree that `kv export` printed. DATA is literal, @ and a file name, or - for standard input.",
+    run_import,
+    (
+        Flag("dry-run", "bool", "Write nothing; show what would change, as a diff, and fail where the import would."),
+        Flag("prefix", "string", "Write below this key."),
+    ),
+    groups="CSN",
+)
