@@ -34,9 +34,9 @@ from conformance.http.agent import (
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.cluster import Cluster, Node
 from pyconsul_agent.sim.disk import SimFiles
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 
 Address = tuple[str, int]

@@ -11,8 +11,8 @@ from pyconsul_agent.env.link_faults import BehindLink, Link, Network, PartyNet
 from pyconsul_agent.env.real import new_seed
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.sim.raft.storage import RaftDisk
 
 HISTORY_MAX = 100
 

@@ -30,8 +30,8 @@ from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
 from pyconsul_agent.runtime.raft.storage import RaftStorage, SqliteRaftStorage
-from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import HEALTH_NODE_CHECKS
 from pyconsul_agent.structs.requests import NodeSpecificRequest

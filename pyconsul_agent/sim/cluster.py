@@ -21,12 +21,12 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.sim.containers import ContainerNetwork
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.owner import OWNER, is_dead
 from pyconsul_agent.sim.process import SimProcess
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.telemetry.logging import LogStream, parse_level

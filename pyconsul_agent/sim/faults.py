@@ -10,9 +10,9 @@ from typing import Any
 
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.record import Record
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk
 from pyconsul_agent.sim.cluster import Cluster, Node
 from pyconsul_agent.sim.disk import SimDisk
-from pyconsul_agent.sim.raft.storage import RaftDisk
 
 STOP_TIMEOUT_S = 10.0
 """How long `docker stop` waits before it kills."""

@@ -12,8 +12,8 @@ from contextlib import suppress
 
 import pytest
 
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk
 from pyconsul_agent.sim.http_client import NoAnswer
-from pyconsul_agent.sim.raft.storage import RaftDisk
 from tests.sim.cluster_support import another_leader, run_example
 
 POISON = b"\x02\xc1not msgpack"

@@ -9,8 +9,8 @@ import pytest
 
 from pyconsul_agent.errors import RaftError, StorageError
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
-from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Suffrage
 from tests.support.raft_cluster import Cluster, ListMachine, Recorder, configuration, server, small, until

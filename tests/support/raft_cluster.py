@@ -8,9 +8,9 @@ from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.wire.netrpc import FirstByte

@@ -14,9 +14,9 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import request
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.service_rules import checks_of, service_of

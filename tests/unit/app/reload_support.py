@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.cli.commands.agent import options_of, sources_of
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.env import make_env
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 

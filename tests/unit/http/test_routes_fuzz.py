@@ -13,8 +13,8 @@ from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress, open_stream
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.env import make_env
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream
 from tests.support.memory_files import MemoryFiles

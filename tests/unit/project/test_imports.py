@@ -77,7 +77,6 @@ ALLOWED: dict[str, set[str]] = {
         "app",
         "agent",
         "interfaces",
-        "sim",
         "env",
         "config",
         "runtime",

@@ -16,10 +16,10 @@ from pyconsul_agent.errors import (
     StorageError,
 )
 from pyconsul_agent.runtime.raft.apply import Applier
+from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.sim.process import ProcessKilled
-from pyconsul_agent.sim.raft.storage import SimRaftStorage
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import InstallSnapshotRequest, SnapshotMeta, Suffrage, TimeoutNowRequest
 from pyconsul_agent.wire import msgpack

@@ -11,11 +11,11 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import recovery as raft_recovery
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.server.recovery import recover_if_asked
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.disk import SimFiles
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

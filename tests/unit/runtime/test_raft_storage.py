@@ -19,8 +19,8 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import snapshot_files as raft_snapshots
 from pyconsul_agent.runtime.raft import storage as raft_storage
 from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT, entry_of
+from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
-from pyconsul_agent.sim.raft.storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta
 from pyconsul_agent.wire import msgpack

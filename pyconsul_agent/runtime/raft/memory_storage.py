@@ -1,4 +1,4 @@
-"""A raft server's storage in the simulation: what a commit returned for survives a crash, anything else is lost whole.
+"""Raft storage in memory, for embedded agents and the simulator. Only what a commit returned for survives a crash.
 
 `RaftDisk` is the medium and outlives the process; `SimRaftStorage` is one process's view of it. Delays come from the
 `blocking` of the environment; a fault makes the nth operation from now fail, as a failed fsync does: without a trace.
