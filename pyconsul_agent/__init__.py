@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.web_service import WebService
     from pyconsul_agent.embed.agent import Agent
     from pyconsul_agent.embed.cluster import Cluster
-    from pyconsul_agent.embed.described import Address
+    from pyconsul_agent.embed.properties import Address
     from pyconsul_agent.embed.trace import RecordedRequest
     from pyconsul_agent.errors import ConfigError, ConsulError
     from pyconsul_agent.wire.spiffe import Identity
@@ -132,7 +132,7 @@ _NAMES = {
     "api.web_service": "WebService",
     "embed.agent": "Agent",
     "embed.cluster": "Cluster",
-    "embed.described": "Address",
+    "embed.properties": "Address",
     "embed.trace": "RecordedRequest",
     "errors": "ConfigError ConsulError",
     "wire.spiffe": "Identity",

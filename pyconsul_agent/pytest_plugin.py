@@ -214,7 +214,7 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
     if url and keys:
         pytest.skip(f"{_spelled(config, 'url')}: it needs an agent with a configuration of its own")
     if url:
-        from pyconsul_agent.embed.elsewhere import RunningAgent
+        from pyconsul_agent.embed.running_agent import RunningAgent
 
         agent = Agent.of(RunningAgent(url, os.environ))
     else:
@@ -346,8 +346,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     report = (yield).get_result()
     if not report.failed or report.when == "teardown":
         return
-    elsewhere = sys.modules.get("pyconsul_agent.embed.elsewhere")
-    if elsewhere and call.excinfo and isinstance(call.excinfo.value, elsewhere.NotOurs):
+    loaded = sys.modules.get("pyconsul_agent.embed.running_agent")
+    if loaded and call.excinfo and isinstance(call.excinfo.value, loaded.NotOurs):
         report.outcome = "skipped"
         reason = f"{_spelled(item.config, 'url')}: {call.excinfo.value}"
         report.longrepr = (str(item.path), (item.location[1] or 0) + 1, reason)
@@ -364,8 +364,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def _told(fixture: str, started: sync.Agent | sync.Cluster, seed_option: str) -> Iterator[tuple[str, str]]:
-    from pyconsul_agent.embed.elsewhere import RunningAgent
-    from pyconsul_agent.embed.held import catalog
+    from pyconsul_agent.embed.failure_report import catalog
+    from pyconsul_agent.embed.running_agent import RunningAgent
     from pyconsul_agent.env.loop_thread import at_once
 
     agents: list[sync.Agent] = getattr(started, "agents", [started])

@@ -10,7 +10,7 @@ from pyconsul_agent.api.caller import LOG, Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTimeout, is_passing
-from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CONNECT_S, JITTER, Reply
 from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, wait_text
 from pyconsul_agent.backoff import backoff_s
@@ -46,7 +46,7 @@ class Table(Generic[T]):
         """Whether the watch would tell of a change."""
         self._failure: RequestFailed | None = None
         """Of the last read, if it failed."""
-        self._index = self._stores = self._refreshes = self._news = self._empty_reads = self._empty_second = 0
+        self._index = self._stores = self._refreshes = self._seen = self._empty_reads = self._empty_second = 0
         self._confirmed = self._used = self._reading_until = -math.inf
         self._is_warned = False
 
@@ -54,26 +54,26 @@ class Table(Generic[T]):
 
     async def value(self, caller: Caller, end: float) -> T:
         """The result, for which Consul is rarely asked, and until `end` at most. Raises ConsulError."""
-        now, news = caller.now(), NEWS.latest
+        now, seen = caller.now(), SEEN_CHANGES.latest
         self._used = now
-        if self._is_in_doubt(now, news):
+        if self._is_in_doubt(now, seen):
             refreshes = self._refreshes
             while (now := caller.now()) < min(self._reading_until, end):
                 await caller.pause(LOOK_S)
-            is_settled = self._refreshes != refreshes and (self._news >= news or self._failure is not None)
+            is_settled = self._refreshes != refreshes and (self._seen >= seen or self._failure is not None)
             if now < end and not is_settled:
                 await self._refresh(caller, end)
         if self._value is None or now - self._confirmed >= OUTAGE_S or (self._failure is not None and not self._value):
             raise self._error()
         return self._value
 
-    def _is_in_doubt(self, now: float, news: int) -> bool:
+    def _is_in_doubt(self, now: float, seen: int) -> bool:
         if self._value is None or not self._watcher or now - self._confirmed >= OUTAGE_S:
             return True
-        if self._news != news:
-            if NEWS.outdates(self._news, self._service, str(self._call.query.get("dc") or ""), self._index):
+        if self._seen != seen:
+            if SEEN_CHANGES.outdates(self._seen, self._service, str(self._call.query.get("dc") or ""), self._index):
                 return True
-            self._news = news
+            self._seen = seen
         if self._failure is None and (not self._is_followed or now - self._confirmed > ANSWER_S):
             return True  # the latter in a process that stood still
         if self._value:
@@ -85,7 +85,7 @@ class Table(Generic[T]):
 
     async def _refresh(self, caller: Caller, end: float) -> None:
         """Ask the leader, who has every write that was acknowledged; failing that, any server."""
-        now, news = caller.now(), NEWS.latest
+        now, seen = caller.now(), SEEN_CHANGES.latest
         if self._value is not None and now - self._confirmed < OUTAGE_S:
             end = min(end, now + 2 * BRIEF_S)
         self._reading_until = min(end, now + CONNECT_S)
@@ -100,7 +100,7 @@ class Table(Generic[T]):
             self._fail(error)
         finally:
             self._reading_until = -math.inf
-        self._news, self._refreshes = news, self._refreshes + 1
+        self._seen, self._refreshes = seen, self._refreshes + 1
 
     def _error(self) -> RequestFailed:
         """A copy: an exception that is raised again and again keeps every traceback."""

@@ -14,12 +14,12 @@ from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import no_answer
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.kv import KV
-from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.services import LASTING, Service, register
 from pyconsul_agent.api.transport import Reply, sendable
-from pyconsul_agent.embed.described import Described
 from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import Member, check_descriptors
+from pyconsul_agent.embed.properties import AgentProperties
 from pyconsul_agent.env.loop_thread import LoopThread
 from pyconsul_agent.env.loopback import SHARED
 from pyconsul_agent.env.timeouts import timeout as time_limit
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Agent(Described):
+class Agent(AgentProperties):
     """A Consul agent in this process: `async with Agent() as consul`. By default a server that leads itself.
 
     It runs in a thread of its own, so that neither a blocking call nor a closed event loop of the program stops it.
@@ -117,7 +117,7 @@ class Agent(Described):
         have one clock.
         """
         await self._there(self._member.advance(seconds_of(time)))
-        NEWS.note_change()
+        SEEN_CHANGES.note_change()
 
     @property
     def is_leader(self) -> bool:
@@ -127,7 +127,7 @@ class Agent(Described):
     async def _begin(self) -> None:
         await self._member.launch()
         await self._member.ready(self.token)
-        NEWS.note_change()
+        SEEN_CHANGES.note_change()
 
     def _close(self) -> None:
         """End the thread, and before it what is left of the agent."""
@@ -215,4 +215,4 @@ class Agent(Described):
                 raise no_answer(self.name, method, target, error) from None
             return Reply(answer.status, answer.index, answer.body)
 
-        return NEWS.note(method, target, body, await self._there(ask()))
+        return SEEN_CHANGES.note(method, target, body, await self._there(ask()))

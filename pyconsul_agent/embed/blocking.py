@@ -15,7 +15,7 @@ from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.services import LASTING
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.embed import agent, cluster
-from pyconsul_agent.embed.described import Address
+from pyconsul_agent.embed.properties import Address
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.env.loop_thread import at_once
 

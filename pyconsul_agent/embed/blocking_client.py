@@ -11,7 +11,7 @@ from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.embed.described import Described
+from pyconsul_agent.embed.properties import AgentProperties
 
 
 class EmbeddedConsul(Consul):
@@ -19,7 +19,7 @@ class EmbeddedConsul(Consul):
 
     _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
 
-    def __init__(self, agent: Described, caller: BlockingCaller) -> None:
+    def __init__(self, agent: AgentProperties, caller: BlockingCaller) -> None:
         BlockingClient.__init__(self, caller)
         self._agent, self._direct = agent, caller.transport
         self._directory = Directory(caller)

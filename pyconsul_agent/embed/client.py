@@ -10,7 +10,7 @@ from pyconsul_agent.api.consul import Consul
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply, Transport
-from pyconsul_agent.embed.described import Described
+from pyconsul_agent.embed.properties import AgentProperties
 
 
 class EmbeddedConsul(Consul):
@@ -18,7 +18,7 @@ class EmbeddedConsul(Consul):
 
     _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
 
-    def __init__(self, agent: Described, transport: Transport, caller: Caller) -> None:
+    def __init__(self, agent: AgentProperties, transport: Transport, caller: Caller) -> None:
         Client.__init__(self, caller)
         self._agent, self._direct = agent, transport
         self._directory = Directory(caller)

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
 
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import READY_S, Member, check_descriptors
@@ -154,7 +154,7 @@ class Cluster:
     async def advance(self, time: Duration) -> None:
         """Let so much time pass for all agents at once: "10m", or seconds. See `Agent.advance`."""
         await self._there(self._members[0].advance(seconds_of(time)))
-        NEWS.note_change()
+        SEEN_CHANGES.note_change()
 
     # --- faults ----------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from pyconsul_agent.api import directory, discovery, tables
 from pyconsul_agent.api.caller import Caller, finish
 from pyconsul_agent.api.calls import reading
 from pyconsul_agent.api.discovery import Attempts, Destinations
-from pyconsul_agent.api.news import NEWS, News
+from pyconsul_agent.api.seen_changes import SEEN_CHANGES, SeenChanges
 from pyconsul_agent.env import boot_clock
 
 HOST = "web.service.consul"
@@ -132,13 +132,13 @@ async def test_a_client_takes_over_the_watch_of_one_that_is_closed(consul, port,
         async with library("aiohttp", consul.url) as leaving:
             assert (await leaving(), await staying()) == (200, 200)
         assert await staying() == 200
-        monkeypatch.setattr(NEWS, "outdates", lambda *_: False)
+        monkeypatch.setattr(SEEN_CHANGES, "outdates", lambda *_: False)
         await service.set_status("critical")
         await until(lambda: fails(staying))
 
 
 async def test_the_watch_brings_what_another_process_changes(consul, calling, port, monkeypatch):
-    monkeypatch.setattr(NEWS, "outdates", lambda *_: False)
+    monkeypatch.setattr(SEEN_CHANGES, "outdates", lambda *_: False)
     service = await consul.service("web", port=port)
     async with calling(consul.url) as call:
         assert await call() == 200
@@ -162,7 +162,7 @@ async def test_what_this_process_changes_counts_at_once_however_late_the_watch_i
 
 
 def test_only_what_can_change_a_service_is_news():
-    news = News()
+    news = SeenChanges()
 
     def is_news(method, target, body=b"", index=0):
         known = news.latest

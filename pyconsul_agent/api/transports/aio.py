@@ -17,7 +17,7 @@ from yarl import URL
 
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, is_quiet, reply_of, sendable
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
@@ -134,7 +134,7 @@ class AiohttpTransport:
                 try:
                     reply = await self._attempt(delivery, body)
                     if (again_s := delivery.pause_after(reply)) is None:
-                        return NEWS.note(delivery.method, target, body, reply)
+                        return SEEN_CHANGES.note(delivery.method, target, body, reply)
                 except (aiohttp.ClientError, TimeoutError) as error:
                     self._check_open()
                     again_s = delivery.pause_after_failure(error)

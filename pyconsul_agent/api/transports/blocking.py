@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.news import NEWS
+from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, is_quiet, reply_of, sendable
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import IDLE_MAX, Lane, Limits, shared_lanes
@@ -192,7 +192,7 @@ class HTTPTransport:
                     with self.exchange(method, delivery.target, body or None, delivery) as answer:
                         reply = reply_of(answer.status, answer.getheader, answer.read())
                     if (again_s := delivery.pause_after(reply)) is None:
-                        return NEWS.note(method, target, body, reply)
+                        return SEEN_CHANGES.note(method, target, body, reply)
                 except FAILURES as error:
                     self._check_open()
                     again_s = delivery.pause_after_failure(error)

@@ -199,7 +199,7 @@ def test_without_a_port(consul):
     assert 1 == 2
 
 def test_whose_report_fails(consul, monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.embed.held.catalog", None)
+    monkeypatch.setattr("pyconsul_agent.embed.failure_report.catalog", None)
     assert 1 == 2
 
 def test_after_them():

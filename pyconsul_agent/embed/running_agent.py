@@ -14,7 +14,7 @@ from pyconsul_agent.api.kv_calls import TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.embed.agent import Agent
-from pyconsul_agent.embed.described import Address
+from pyconsul_agent.embed.properties import Address
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.env.loop_thread import LoopThread
 from pyconsul_agent.errors import ConfigError, ConsulError
@@ -135,12 +135,12 @@ class RunningAgent(Agent):
 
     @property
     def name(self) -> str:
-        """See Described."""
+        """See AgentProperties."""
         return self._name
 
     @property
     def http(self) -> Address:
-        """See Described."""
+        """See AgentProperties."""
         return self._http
 
     @property
@@ -149,12 +149,12 @@ class RunningAgent(Agent):
 
     @property
     def dns(self) -> Address:
-        """See Described."""
+        """See AgentProperties."""
         return Address(self._http.host, self._dns_port)
 
     @property
     def token(self) -> str:
-        """See Described."""
+        """See AgentProperties."""
         return self._token
 
     @property
@@ -169,5 +169,5 @@ class RunningAgent(Agent):
 
     @property
     def is_leader(self) -> bool:
-        """See Described."""
+        """See AgentProperties."""
         raise self._not_ours("asked who leads")

@@ -25,7 +25,7 @@ class Address(NamedTuple):
         return endpoint(self.host, self.port)
 
 
-class Described:
+class AgentProperties:
     """What can be said of an agent without waiting."""
 
     _member: Member

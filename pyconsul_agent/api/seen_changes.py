@@ -3,7 +3,7 @@
 No I/O.
 
 A watch hears of a change a moment after whoever made it. So that a program which changes an instance's health, or sees
-it changed, never calls that service by the state before, a table of instances that is behind this news is read again.
+it changed, never calls that service by the state before, an instance table that is behind such a change is read again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _WRITES = ("/v1/agent/service/", "/v1/agent/check/", "/v1/agent/maintenance", "/
 _CHECK_UPDATE = r"/v1/agent/check/(update|pass|warn|fail)/([^?]*)"
 
 
-class News:
+class SeenChanges:
     """Numbered events; `latest` is the number of the last. Any thread may add one."""
 
     def __init__(self) -> None:
@@ -70,4 +70,4 @@ class News:
         return status != before
 
 
-NEWS = News()
+SEEN_CHANGES = SeenChanges()
