@@ -289,15 +289,16 @@ def make_containers(
     if not options.register_containers:
         return None
     from pyconsul_agent.agent.containers.registration import Containers, Judge
-    from pyconsul_agent.env.docker_engine import DockerEngine
+    from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
     from pyconsul_agent.interfaces.http.agent_rights import require_registration
 
     async def judge_of(secret: str) -> Judge:
         who = await resolver.resolve(registry.state.secret_of(secret, from_config=False))
         return lambda service, checks: require_registration(who.authorizer, registry.state, service, checks)
 
+    direct = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())  # never through a proxy
     return Containers(
-        DockerEngine(env.environ.get("DOCKER_HOST", "")),
+        DockerEngine(direct, env.environ.get("DOCKER_HOST", "")),
         registry,
         log.named("containers"),
         "internal" if options.register_containers == "internal" else "published",

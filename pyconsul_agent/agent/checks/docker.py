@@ -14,14 +14,11 @@ from pyconsul_agent.agent.checks.runners import Probe, Result, Tools
 from pyconsul_agent.agent.checks.status import CRITICAL, script_status, with_capture_note
 from pyconsul_agent.agent.outgoing.answer import Body, Head, Tail
 from pyconsul_agent.agent.outgoing.client import Answer, Client
-from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.docker_engine import ANSWER_S, BadHost, DockerEngine
 from pyconsul_agent.errors import NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
-HOST_DEFAULT = "unix:///var/run/docker.sock"
-CALL_S = 10.0
-"""For a call that the Engine answers by itself."""
 DAY_S = 86_400.0
 """For a command of a check without a time-out."""
 ERROR_BYTES_MAX = 512
@@ -68,11 +65,10 @@ class Frames:
 
 
 class Docker:
-    """The Engine at `DOCKER_HOST`."""
+    """Runs the commands of checks at the Engine of `DOCKER_HOST`."""
 
     def __init__(self, client: Client, host: str = "") -> None:
-        self._client = client
-        self._host = host or HOST_DEFAULT
+        self._engine = DockerEngine(client, host)
         self._version: str | None = None
         """Of the API that this Engine speaks, as the first part of paths."""
 
@@ -89,7 +85,7 @@ class Docker:
                 begun = await self._create(check)
                 output = await self._run(begun, check, output_bytes_max)
                 code = (await self._inspect(begun)).get("ExitCode")
-            except DockerFailed as error:
+            except (DockerFailed, BadHost) as error:
                 return Result(CRITICAL, str(error))
             except NetTimeout:
                 return Result(CRITICAL, "context deadline exceeded")
@@ -111,7 +107,7 @@ class Docker:
             "Cmd": list(check.script_args or ()),
         }
         said = Head(ANSWER_BYTES_MAX)
-        answer = await self._ask("POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_S, wanted)
+        answer = await self._ask("POST", f"/containers/{quote(container, safe='')}/exec", said, ANSWER_S, wanted)
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
         _expect(answer, 201, f"create exec failed for container {container}", said.data)
@@ -131,28 +127,16 @@ class Docker:
     async def _inspect(self, run: str) -> dict[str, Any]:
         """What became of a command; nothing when the Engine has forgotten it."""
         said = Head(ANSWER_BYTES_MAX)
-        answer = await self._ask("GET", f"/exec/{run}/json", said, CALL_S)
+        answer = await self._ask("GET", f"/exec/{run}/json", said, ANSWER_S)
         return _document(said.data) if answer.status == 200 else {}
 
     async def _ask(
         self, method: str, path: str, body: Body, timeout_s: float, content: dict[str, Any] | None = None
     ) -> Answer:
-        """Raises NetError, DockerFailed."""
+        """Raises NetError."""
         if self._version is None:
-            self._version = ""
-            offered = (await self._ask("GET", "/_ping", Head(0), CALL_S)).headers.get("api-version", "")
-            self._version = f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
-        scheme, _, rest = self._host.partition("://")
-        if scheme not in ("unix", "tcp", "http"):
-            raise DockerFailed(f"unable to parse docker host `{self._host}`")
-        request = Request(
-            url=f"http://{'docker' if scheme == 'unix' else rest}{self._version}{path}",
-            unix_path=rest if scheme == "unix" else "",
-            method=method,
-            headers=(("Content-Type", "application/json"),) if content is not None else (),
-            body=json.dumps(content).encode() if content is not None else b"",
-        )
-        return await self._client.ask(request, body, timeout_s=timeout_s)
+            self._version = await self._engine.version()
+        return await self._engine.ask(method, self._version + path, body, content, timeout_s)
 
 
 def _expect(answer: Answer, status: int, words: str, said: bytes) -> None:

@@ -32,7 +32,7 @@ RETRY_MIN_S, RETRY_MAX_S = 1.0, 30.0
 
 
 class Engine(Protocol):
-    """The Docker Engine's API, as `env.docker_engine` offers it. Both methods raise NetError."""
+    """The Docker Engine's API, as `outgoing.docker_engine` offers it. Both methods raise NetError."""
 
     async def get(self, path: str) -> Any: ...
     def stream(self, path: str) -> AbstractAsyncContextManager[AsyncIterator[Any]]: ...

@@ -60,24 +60,32 @@ class Client:
     async def ask(self, request: Request, body: Body, *, timeout_s: float) -> Answer:
         """Ask, and follow redirects; `body` gets that of the last answer. Raises NetError, in Go's words."""
         end = asyncio.get_running_loop().time() + timeout_s
-        verb, asked = request.method.capitalize(), request.url
         with ExitStack() as connection:
-            try:
-                url = parse(request.url)
-                for _ in range(REDIRECTS_MAX):
-                    asked = url.text
-                    answer, reader = await self._exchange(request, url, body, connection, end)
-                    if not answer.location:
-                        break
-                    connection.close()
-                    request, url = redirected(request, url, answer.status, answer.location)
-                else:
-                    raise ConnectionLost(f"stopped after {REDIRECTS_MAX} redirects")
-            except NetError as error:
-                raise type(error)(f'{verb} "{redacted_url(asked)}": {error}') from error
-            except (BadURL, BadRequest, DecodeError) as error:
-                raise NetError(f'{verb} "{redacted_url(asked)}": {error}') from error
+            answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
             return Answer(answer.status, answer.status_text, answer.headers, await _finish(answer, reader, end))
+
+    async def begin(
+        self, request: Request, body: Body, connection: ExitStack, *, timeout_s: float
+    ) -> tuple[AnswerReader, asyncio.StreamReader]:
+        """As `ask`, but only until the headers are there. The caller reads the rest, and closes `connection`."""
+        end = asyncio.get_running_loop().time() + timeout_s
+        verb, asked = request.method.capitalize(), request.url
+        try:
+            url = parse(request.url)
+            for _ in range(REDIRECTS_MAX):
+                asked = url.text
+                answer, reader = await self._exchange(request, url, body, connection, end)
+                if not answer.location:
+                    break
+                connection.close()
+                request, url = redirected(request, url, answer.status, answer.location)
+            else:
+                raise ConnectionLost(f"stopped after {REDIRECTS_MAX} redirects")
+        except NetError as error:
+            raise type(error)(f'{verb} "{redacted_url(asked)}": {error}') from error
+        except (BadURL, BadRequest, DecodeError) as error:
+            raise NetError(f'{verb} "{redacted_url(asked)}": {error}') from error
+        return answer, reader
 
     async def _exchange(
         self, request: Request, url: URL, body: Body, connection: ExitStack, end: float

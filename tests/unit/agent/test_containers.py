@@ -9,13 +9,15 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import Unrestricted
 from pyconsul_agent.agent.containers.description import services_of
 from pyconsul_agent.agent.containers.registration import Containers
+from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
 from pyconsul_agent.app.factories import make_containers
 from pyconsul_agent.config.options import Options, Resolved
-from pyconsul_agent.env.docker_engine import DockerEngine
+from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
+from tests.support.checks import client_of
 from tests.support.docker_engine import container, fake_engine
 from tests.support.loops import run_async
 from tests.support.raft_cluster import Recorder
@@ -129,6 +131,10 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
+def engine_at(host):
+    return DockerEngine(client_of(real_env()), host)
+
+
 def following(tmp_path, scenario, registry, **how):
     """Run `scenario(engine, registry, log)` while the containers of a fake engine are followed."""
     log = Recorder()
@@ -138,7 +144,7 @@ def following(tmp_path, scenario, registry, **how):
         async with fake_engine(path, **how) as engine:
             engine.run("web.0", ports={"80/tcp": 8000})
             containers = Containers(
-                DockerEngine(f"unix://{path}"), registry, log, "published", node="n1", address="10.0.0.1"
+                engine_at(f"unix://{path}"), registry, log, "published", node="n1", address="10.0.0.1"
             )
             task = asyncio.create_task(containers.run())
             try:
@@ -185,7 +191,7 @@ def test_services_stay_while_the_engine_is_away_and_are_right_when_it_is_back(tm
 def test_an_engine_that_was_never_there_leaves_nothing_of_an_earlier_start(tmp_path):
     async def whole():
         registry, log = Registry(**{"mine": OWN, STALE.id: STALE}), Recorder()
-        engine = DockerEngine(f"unix://{tmp_path}/none.sock")
+        engine = engine_at(f"unix://{tmp_path}/none.sock")
         task = asyncio.create_task(Containers(engine, registry, log, "published", node="n", address="a").run())
         await until(lambda: registry.services.keys() == {"mine"})
         task.cancel()
@@ -200,7 +206,7 @@ def test_containers_are_registered_again_when_their_token_has_changed(tmp_path):
         async with fake_engine(tmp_path / "docker.sock") as engine:
             engine.run("web", ports={"80/tcp": 8000})
             containers = Containers(
-                DockerEngine(f"unix://{engine.path}"), registry, Recorder(), "published",
+                engine_at(f"unix://{engine.path}"), registry, Recorder(), "published",
                 node="n1", address="10.0.0.1", token=lambda: next(tokens),
             )  # fmt: skip
             for expected in ((1, "a"), (1, "a"), (2, "b")):
@@ -229,12 +235,12 @@ def test_a_container_with_a_bad_label_is_named_and_harms_no_other(tmp_path):
 )
 def test_an_engine_that_cannot_be_asked_is_named(host, text):
     with pytest.raises(NetError) as refused:
-        run_async(DockerEngine(host).get("/containers/json"))
+        run_async(engine_at(host).get("/containers/json"))
     assert str(refused.value) == text
 
 
 def test_nobody_looks_at_containers_unasked():
-    env = SimpleNamespace(environ={})
+    env = real_env()
     assert make_containers(Options(), env, Registry(), OwnTokens(), Unrestricted(), Recorder()) is None
     asked = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
     assert make_containers(asked, env, Registry(), OwnTokens(), Unrestricted(), Recorder()) is not None

@@ -15,8 +15,9 @@ from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
 from pyconsul_agent.app.factories import make_containers
 from pyconsul_agent.config.options import Options, Resolved
-from pyconsul_agent.env.real import RealClock, RealFiles
+from pyconsul_agent.env.real import RealClock, RealFiles, real_env
 from pyconsul_agent.errors import NoServers
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
@@ -50,7 +51,7 @@ def test_a_container_touches_only_what_the_registration_token_may_write(tmp_path
         registry.add_check(CheckType(check_id="service:disk", name="disk", ttl=duration(60)))
         acl = type(Options().acl)(enabled=True)
         options = Options(register_containers="published", acl=acl, resolved=Resolved(advertise="10.0.0.1"))
-        env = SimpleNamespace(environ={"DOCKER_HOST": f"unix://{tmp_path}/engine"})
+        env = replace(real_env(), environ={"DOCKER_HOST": f"unix://{tmp_path}/engine"})
         containers = make_containers(options, env, registry, OwnTokens(), tokens, log)
 
         async def names():

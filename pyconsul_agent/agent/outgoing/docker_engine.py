@@ -1,0 +1,151 @@
+"""The client of the Docker Engine's HTTP API, for checks in containers and for the registration of containers.
+
+An engine answers calls of its own API version and of some before it, so a path begins with the version that it names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+from pyconsul_agent.agent.outgoing.answer import BODY_BYTES_MAX, Body, Head
+from pyconsul_agent.agent.outgoing.client import READ_BYTES, Answer, Client
+from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.env.net_errors import reason
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
+
+HOST_DEFAULT = "unix:///var/run/docker.sock"
+ANSWER_S = 10.0
+"""For a call that the engine answers by itself."""
+LINE_BYTES_MAX = 2 * 1024 * 1024
+
+
+class BadHost(NetError):
+    """DOCKER_HOST is of no kind that we can reach."""
+
+    def __init__(self, host: str) -> None:
+        super().__init__(f"unable to parse docker host `{host}`")
+
+
+class _Unread(bytearray):
+    """A Body that keeps all bytes until they are taken."""
+
+    def feed(self, data: bytes) -> None:
+        self.extend(data)
+
+
+class DockerEngine:
+    """The engine at `host`, written as in DOCKER_HOST. Every method raises NetError."""
+
+    def __init__(self, client: Client, host: str = "") -> None:
+        self._client = client
+        self._host = host or HOST_DEFAULT
+
+    async def version(self) -> str:
+        """The first part of paths, such as "/v1.43"; empty if the engine names none."""
+        ping = await self._client.ask(self._request("GET", "/_ping"), Head(0), timeout_s=ANSWER_S)
+        offered = ping.headers.get("api-version", "")
+        return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
+
+    async def ask(self, method: str, path: str, body: Body, content: Any = None, timeout_s: float = ANSWER_S) -> Answer:
+        """An answer, whatever its status. `content` is sent as JSON. Errors are in the words of Go's client."""
+        return await self._client.ask(self._request(method, path, content, follows=True), body, timeout_s=timeout_s)
+
+    async def get(self, path: str) -> Any:
+        """The JSON of a read. Errors name the engine, as those of `stream` do."""
+        async with self._opened(path) as pieces:
+            return self._decoded(await self._whole(pieces))
+
+    @contextlib.asynccontextmanager
+    async def stream(self, path: str) -> AsyncIterator[AsyncIterator[Any]]:
+        """An answer without an end, a value per line. It has begun when this is entered."""
+        async with self._opened(path) as pieces:
+            yield self._values(pieces)
+
+    def _request(self, method: str, path: str, content: Any = None, *, follows: bool = False) -> Request:
+        scheme, _, rest = self._host.partition("://")
+        if scheme not in ("unix", "tcp", "http"):
+            raise BadHost(self._host)
+        return Request(
+            url=f"http://{'docker' if scheme == 'unix' else rest.rstrip('/')}{path}",
+            unix_path=rest if scheme == "unix" else "",
+            method=method,
+            headers=(("Content-Type", "application/json"),) if content is not None else (),
+            body=json.dumps(content).encode() if content is not None else b"",
+            follows=follows,
+        )
+
+    @contextlib.asynccontextmanager
+    async def _opened(self, path: str) -> AsyncIterator[AsyncIterator[bytes]]:
+        """The body of a good answer. The version is asked every time, because the engine may have been replaced."""
+        if not (self._host.startswith("unix://") or self._host.rstrip("/").rpartition(":")[2].isdigit()):
+            raise BadHost(self._host)
+        unread = _Unread()
+        with contextlib.ExitStack() as connection:
+            with self._failing():
+                request = self._request("GET", await self.version() + path)
+                answer, reader = await self._client.begin(request, unread, connection, timeout_s=ANSWER_S)
+
+            async def pieces() -> AsyncIterator[bytes]:
+                while True:
+                    piece, unread[:] = bytes(unread), b""
+                    yield piece
+                    with self._failing():
+                        data = b"" if answer.over else await reader.read(READ_BYTES)
+                    if not data:
+                        break
+                    answer.feed(data)
+                if answer.problem or (answer.has_length and not answer.over):
+                    raise self._failure("no HTTP answer")
+
+            if answer.status != 200:
+                text = (await self._whole(pieces())).decode(errors="replace").strip()
+                with contextlib.suppress(ValueError, TypeError, KeyError):
+                    text = json.loads(text)["message"]
+                raise self._failure(text or f"status {answer.status}")
+            yield pieces()
+
+    async def _whole(self, pieces: AsyncIterator[bytes]) -> bytes:
+        try:
+            async with timeout(ANSWER_S):
+                data = b"".join([piece async for piece in pieces])
+        except TimeoutError:
+            raise self._failure("no answer") from None
+        if len(data) >= BODY_BYTES_MAX:
+            raise self._failure("answer too long")
+        return data
+
+    async def _values(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+        rest = b""
+        async for piece in pieces:
+            *lines, rest = (rest + piece).split(b"\n")
+            for line in filter(bytes.strip, lines):
+                yield self._decoded(line)
+            if len(rest) > LINE_BYTES_MAX:
+                raise self._failure("line too long")
+
+    @contextlib.contextmanager
+    def _failing(self) -> Iterator[None]:
+        try:
+            yield
+        except BadHost:
+            raise
+        except NetTimeout:
+            raise self._failure("no answer") from None
+        except NetError as error:
+            is_garbled = isinstance(error.__cause__, DecodeError)
+            raise self._failure("no HTTP answer" if is_garbled else str(error).rpartition(": ")[2]) from error
+        except OSError as error:
+            raise self._failure(reason(error)) from error
+
+    def _decoded(self, data: bytes) -> Any:
+        try:
+            return json.loads(data)
+        except ValueError:
+            raise self._failure("the answer is no JSON") from None
+
+    def _failure(self, text: str) -> NetError:
+        return NetError(f"Docker engine at {self._host}: {text}")
