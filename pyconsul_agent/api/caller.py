@@ -5,7 +5,6 @@ They are all that the client's coroutines ever wait for.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -19,9 +18,6 @@ from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Tr
 from pyconsul_agent.env import boot_clock
 
 T = TypeVar("T")
-
-LOG = logging.getLogger("pyconsul_agent")
-"""For failures in the background, which no caller can be told."""
 
 
 class Caller:

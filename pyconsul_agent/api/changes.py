@@ -12,9 +12,10 @@ from datetime import datetime
 from http import HTTPStatus
 from typing import Any, Literal, TypedDict, cast
 
-from pyconsul_agent.api.caller import LOG, BlockingCaller, Caller, finish
+from pyconsul_agent.api.caller import BlockingCaller, Caller, finish
 from pyconsul_agent.api.calls import Call, Options, Query, ReadOptions, check_names, reading, writing
 from pyconsul_agent.api.errors import APIError, ChangesGone, RequestFailed, RequestTimeout, is_passing
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.rows import Document, document
 from pyconsul_agent.api.transport import CONNECT_S, JITTER
 from pyconsul_agent.api.watching import PAUSE_S, PAUSE_S_MAX, POLL_S, WAIT_S, wait_text

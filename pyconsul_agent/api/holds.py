@@ -17,7 +17,7 @@ import os
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import MISSING, Call, Options, command, escaped, reading, writing
 from pyconsul_agent.api.durations import duration_text
 from pyconsul_agent.api.errors import (
@@ -31,6 +31,7 @@ from pyconsul_agent.api.errors import (
     is_passing,
 )
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry, delete_key, write_key
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.rows import id_of, many
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
 from pyconsul_agent.api.transport import JITTER

@@ -13,11 +13,12 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from pyconsul_agent.api.caller import LOG, Background, BlockingCaller, Caller, finish
+from pyconsul_agent.api.caller import Background, BlockingCaller, Caller, finish
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.holds import GOODBYE_S, Hold
 from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import despite_interrupt, shielded
 from pyconsul_agent.env.timeouts import sleep
 

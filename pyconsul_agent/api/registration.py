@@ -10,13 +10,14 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
 from pyconsul_agent.api.agent import check_update, registering, removal
-from pyconsul_agent.api.caller import LOG, Background, BlockingCaller, Caller, finish
+from pyconsul_agent.api.caller import Background, BlockingCaller, Caller, finish
 from pyconsul_agent.api.calls import escaped
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import APIError, NotFound, RequestFailed
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.interrupts import uninterrupted
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import SharedStatus
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, despite_interrupt, perform_idempotent, shielded
 from pyconsul_agent.errors import ConsulError

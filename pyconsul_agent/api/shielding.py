@@ -7,9 +7,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
-from pyconsul_agent.api.caller import LOG, BlockingCaller, Caller
+from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import NoAnswer, RequestTimeout
+from pyconsul_agent.api.log import LOG
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Self
 
-from pyconsul_agent.api.caller import LOG
+from pyconsul_agent.api.log import LOG
 
 
 class StopSignals:

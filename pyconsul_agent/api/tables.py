@@ -6,10 +6,11 @@ import math
 import random
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTimeout, is_passing
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CONNECT_S, JITTER, Reply
 from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, wait_text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Generic, TypeVar
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.transport import CONNECT_S, JITTER
@@ -49,6 +49,8 @@ class Watch(Generic[T]):
                 if not is_passing(error) or caller.now() >= end:
                     raise
                 if not failures:
+                    from pyconsul_agent.api.log import LOG  # commands do without `logging`
+
                     LOG.warning("the watch of %s waits for Consul: %s", call.path, error)
                 index, pause_s, failures = 0, backoff_s(failures, PAUSE_S, PAUSE_S_MAX), failures + 1
             else:

@@ -12,10 +12,11 @@ from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from typing import TYPE_CHECKING, Any, Generic
 
 from pyconsul_agent.api import blocking
-from pyconsul_agent.api.caller import LOG, BlockingCaller
+from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.connection import Connection, from_environment
 from pyconsul_agent.api.durations import Duration
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.stop_signals import StopSignals
 from pyconsul_agent.api.transports.blocking import HTTPTransport

@@ -11,7 +11,8 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import Caller
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
 
 try:

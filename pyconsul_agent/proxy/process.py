@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import logging
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.connect.routes import LocalService
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.consul import Consul
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.registration import Registration
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.log import Log

@@ -12,9 +12,9 @@ import time
 from collections.abc import Iterable
 from typing import Any, Self
 
-from pyconsul_agent.api.caller import LOG
 from pyconsul_agent.api.connect.credentials import Credentials, Leaf, PeerRefused, Roots
 from pyconsul_agent.api.discovery import NAME
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.pem import load_pair
 from pyconsul_agent.env.tls_client import verify_as_go
 from pyconsul_agent.env.tls_names import Check, CheckedObject, CheckedSocket, handshake_if_connected

@@ -7,11 +7,11 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from pyconsul_agent.api.caller import LOG
 from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.connect.relay import NothingSent, Relay
 from pyconsul_agent.api.connect.routes import Inbound, Outbound
 from pyconsul_agent.api.connect.sockets import Address, describe, listen, shown
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.descriptors import check_room
 from pyconsul_agent.errors import ConsulError, NetError
 

@@ -15,9 +15,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from pyconsul_agent.api.caller import LOG
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.sockets import describe
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.tls_stream import CUT_IN_HANDSHAKE
 from pyconsul_agent.wire.spiffe import Identity
 

@@ -8,7 +8,7 @@ import random
 import socket
 from dataclasses import dataclass
 
-from pyconsul_agent.api.caller import LOG, Caller
+from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import escaped
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.relay import Secured
@@ -16,6 +16,7 @@ from pyconsul_agent.api.connect.sockets import Address, describe, dial, shown
 from pyconsul_agent.api.connect.watched import MALFORMED
 from pyconsul_agent.api.errors import APIError, is_passing
 from pyconsul_agent.api.health import instances_of
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transport import NOT_FOUND
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, NetError

@@ -124,7 +124,7 @@ class Delivery:
 
 
 def _warn(text: str, *values: object) -> None:
-    from pyconsul_agent.api.caller import LOG  # commands do without `logging`
+    from pyconsul_agent.api.log import LOG  # commands do without `logging`
 
     LOG.warning(text, *values)
 
