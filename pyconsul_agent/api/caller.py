@@ -40,7 +40,6 @@ class Caller:
         return await self.send(call.method, target, call.body, timeout_s, **_given(token=call.token))
 
     async def pause(self, seconds: float) -> None:
-        """Wait."""
         from pyconsul_agent.env.timeouts import sleep  # blocking programs do without asyncio
 
         await sleep(seconds)
@@ -84,7 +83,6 @@ class Caller:
         return reply
 
     async def get(self, path: str, query: Query | None = None) -> Reply:
-        """GET."""
         return await self.ask("GET", path, query)
 
     async def put(self, path: str, document: Any = None, query: Query | None = None) -> Reply:
@@ -114,13 +112,11 @@ class BlockingCaller(Caller):
     async def send(
         self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None, token: str | None = None
     ) -> Reply:
-        """See Caller."""
         if self._stopped is not None and self._stopped.is_set():
             raise _Stopped
         return self.transport.send(method, target, body, timeout=timeout_s, **_given(token=token))
 
     async def pause(self, seconds: float) -> None:
-        """See Caller."""
         if (self._stopped or threading.Event()).wait(min(seconds, threading.TIMEOUT_MAX)):
             raise _Stopped
 

@@ -40,7 +40,6 @@ class Table(Generic[T]):
         self._call, self._service = call, service
         self._value: T | None = None
         self.is_filtered: bool | None = False
-        """See Reply."""
         self._watcher: dict[str, object] = {}
         """The claim of whoever runs `follow`. A dict, whose `setdefault` lets only one of two threads have it."""
         self._is_followed = False

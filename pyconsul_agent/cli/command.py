@@ -82,17 +82,14 @@ class Context:
         return 1
 
     def text(self, flag: str) -> str:
-        """A flag's text."""
         value = self.values[flag]
         assert isinstance(value, str)
         return value
 
     def on(self, flag: str) -> bool:
-        """A boolean flag."""
         return self.values[flag] is True
 
     def number(self, flag: str) -> int:
-        """A whole number."""
         value = self.values[flag]
         assert isinstance(value, int)
         return value

@@ -69,7 +69,6 @@ class Counted:
         self._progress = progress
 
     def read(self, size: int = -1) -> bytes:
-        """As the file's."""
         data = self._file.read(size)
         self._progress.add(len(data))
         return data

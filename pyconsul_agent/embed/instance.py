@@ -76,7 +76,6 @@ class Inline:
         return work()
 
     def worker(self, name: str, *, queue_max: int = 64) -> Worker:
-        """See Blocking."""
         return self
 
     async def close(self) -> None:

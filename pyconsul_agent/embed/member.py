@@ -6,11 +6,11 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.embed.arguments import plain
 from pyconsul_agent.embed.faults import Faults, Machine
 from pyconsul_agent.embed.instance import Instance
 from pyconsul_agent.embed.trace import Trace
@@ -166,3 +166,14 @@ def _loop() -> TurnableLoop:
     loop = asyncio.get_running_loop()
     assert isinstance(loop, TurnableLoop), "a thread of our own"
     return loop
+
+
+def plain(value: Any) -> Any:
+    """A copy of a configuration as JSON would give it: paths and durations as text, tuples as lists."""
+    if isinstance(value, Mapping):
+        return {key: plain(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(inner) for inner in value]
+    if isinstance(value, timedelta):
+        return f"{value.total_seconds():f}s"
+    return os.fspath(value) if isinstance(value, os.PathLike) else value

@@ -73,7 +73,6 @@ class RunningAgent(Agent):
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """See Agent."""
         path = target.partition("?")[0]
         if method == "PUT" and path.startswith(KV):
             await self._note_if_new(path)
@@ -135,12 +134,10 @@ class RunningAgent(Agent):
 
     @property
     def name(self) -> str:
-        """See AgentProperties."""
         return self._name
 
     @property
     def http(self) -> Address:
-        """See AgentProperties."""
         return self._http
 
     @property
@@ -149,12 +146,10 @@ class RunningAgent(Agent):
 
     @property
     def dns(self) -> Address:
-        """See AgentProperties."""
         return Address(self._http.host, self._dns_port)
 
     @property
     def token(self) -> str:
-        """See AgentProperties."""
         return self._token
 
     @property
@@ -169,5 +164,4 @@ class RunningAgent(Agent):
 
     @property
     def is_leader(self) -> bool:
-        """See AgentProperties."""
         raise self._not_ours("asked who leads")

@@ -106,7 +106,6 @@ class _Link(http.client.HTTPConnection):
             self.sock.sendall(data[start : start + PIECE_BYTES])
 
     def response_class(self, sock: socket.socket, *arguments: Any, **named: Any) -> http.client.HTTPResponse:  # type: ignore[override]
-        """See http.client."""
         self._reader = _TimedReader(sock, self._limit_s)
         return http.client.HTTPResponse(cast("socket.socket", self._reader), *arguments, **named)
 
