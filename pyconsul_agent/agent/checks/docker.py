@@ -14,11 +14,12 @@ from pyconsul_agent.agent.checks.runners import Probe, Result, Tools
 from pyconsul_agent.agent.checks.status import CRITICAL, script_status, with_capture_note
 from pyconsul_agent.agent.outgoing.answer import Body, Head, Tail
 from pyconsul_agent.agent.outgoing.client import Answer, Client
-from pyconsul_agent.agent.outgoing.docker_engine import ANSWER_S, BadHost, DockerEngine
 from pyconsul_agent.errors import NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
+CALL_S = 10.0
+"""For a call that the Engine answers by itself."""
 DAY_S = 86_400.0
 """For a command of a check without a time-out."""
 ERROR_BYTES_MAX = 512
@@ -68,7 +69,7 @@ class Docker:
     """Runs the commands of checks at the Engine of `DOCKER_HOST`."""
 
     def __init__(self, client: Client, host: str = "") -> None:
-        self._engine = DockerEngine(client, host)
+        self._client, self._host = client, host
         self._version: str | None = None
         """Of the API that this Engine speaks, as the first part of paths."""
 
@@ -85,7 +86,7 @@ class Docker:
                 begun = await self._create(check)
                 output = await self._run(begun, check, output_bytes_max)
                 code = (await self._inspect(begun)).get("ExitCode")
-            except (DockerFailed, BadHost) as error:
+            except DockerFailed as error:
                 return Result(CRITICAL, str(error))
             except NetTimeout:
                 return Result(CRITICAL, "context deadline exceeded")
@@ -107,7 +108,7 @@ class Docker:
             "Cmd": list(check.script_args or ()),
         }
         said = Head(ANSWER_BYTES_MAX)
-        answer = await self._ask("POST", f"/containers/{quote(container, safe='')}/exec", said, ANSWER_S, wanted)
+        answer = await self._ask("POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_S, wanted)
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
         _expect(answer, 201, f"create exec failed for container {container}", said.data)
@@ -127,16 +128,22 @@ class Docker:
     async def _inspect(self, run: str) -> dict[str, Any]:
         """What became of a command; nothing when the Engine has forgotten it."""
         said = Head(ANSWER_BYTES_MAX)
-        answer = await self._ask("GET", f"/exec/{run}/json", said, ANSWER_S)
+        answer = await self._ask("GET", f"/exec/{run}/json", said, CALL_S)
         return _document(said.data) if answer.status == 200 else {}
 
     async def _ask(
         self, method: str, path: str, body: Body, timeout_s: float, content: dict[str, Any] | None = None
     ) -> Answer:
-        """Raises NetError."""
-        if self._version is None:
-            self._version = await self._engine.version()
-        return await self._engine.ask(method, self._version + path, body, content, timeout_s)
+        """Raises NetError, DockerFailed."""
+        from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine  # not at every agent's start
+
+        engine = DockerEngine(self._client, self._host)
+        try:
+            if self._version is None:
+                self._version = await engine.version()
+            return await engine.ask(method, self._version + path, body, content, timeout_s)
+        except BadHost as error:
+            raise DockerFailed(str(error)) from None
 
 
 def _expect(answer: Answer, status: int, words: str, said: bytes) -> None:
