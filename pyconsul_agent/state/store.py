@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.patterns import pattern
@@ -41,6 +42,7 @@ RowT = TypeVar("RowT")
 
 INDEX_TABLE = "index"
 LOCK_DELAY_MAX_S = 60.0
+UUIDS_CACHED = 1024
 SINGLETON = b""
 """Key of the row of a table that has one."""
 
@@ -78,6 +80,7 @@ class OpaqueRecord(Record):
     """What commands may find it by, beside its key."""
 
 
+@lru_cache(maxsize=UUIDS_CACHED)  # one write with a lock needs its session's key up to three times
 def uuid_key(text: str) -> bytes:
     """A UUID as a key. Raises ValueError with the original's words ("UUID must be 36 characters", ...)."""
     if _UUID.fullmatch(text):  # the rest takes four times as long
