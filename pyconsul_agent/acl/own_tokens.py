@@ -65,8 +65,10 @@ class OwnTokens:
 
     def is_recovery(self, secret: str) -> bool:
         """Whether a secret is one of the two that this agent alone knows."""
-        known = filter(None, (self.recovery, self.generated_recovery))
-        return any(compare_digest(_raw(secret), _raw(each)) for each in known)
+        for known in (self.recovery, self.generated_recovery):
+            if known and compare_digest(_raw(secret), _raw(known)):
+                return True
+        return False
 
     def for_servers(self) -> dict[str, str]:
         """Those that are set and that servers must know, by their keys below `acl.tokens`."""
