@@ -77,21 +77,15 @@ class RouteTable:
         self._exact = {route.pattern: route for route in routes if not route.pattern.endswith("/")}
         prefixes = [route for route in routes if route.pattern.endswith("/")]
         self._prefixes = {route.pattern: route for route in prefixes}
-        self._depth = max((route.pattern.count("/") for route in prefixes), default=0)
+        self._prefix_length_max = max(map(len, self._prefixes), default=0)
         self._without_slash = {route.pattern[:-1] for route in prefixes} - self._exact.keys()
         assert len({route.pattern for route in routes}) == len(routes), "two routes share a pattern"
 
     def find(self, path: str) -> Route | None:
         """The route of a decoded, clean path."""
-        route = self._exact.get(path)
-        if route is not None:
-            return route
-        end = 0
-        for _ in range(self._depth):
-            end = path.find("/", end) + 1
-            if not end:
-                break
-            route = self._prefixes.get(path[:end], route)
+        route, end = self._exact.get(path), self._prefix_length_max
+        while route is None and (end := path.rfind("/", 0, end)) >= 0:
+            route = self._prefixes.get(path[: end + 1])
         return route
 
     def redirect(self, path: str) -> str | None:
