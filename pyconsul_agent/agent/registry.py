@@ -159,8 +159,7 @@ class Registry:
         """
         since, journal, is_lost = self._persistence.queued, Journal(), False
         try:
-            with self._rollbacks.recording(journal):
-                result = work()
+            result = self._rollbacks.record(journal, work)
         finally:
             try:
                 await self._persistence.kept(since)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable
+from typing import TypeVar
 
+T = TypeVar("T")
 Undo = Callable[[], object]
 Journal = dict[Hashable, Undo]
 """For each service or check that one request has changed, how it becomes what it was."""
@@ -17,13 +18,12 @@ class Rollbacks:
         self._waiting: list[Journal] = []
         self._recording: Journal | None = None
 
-    @contextmanager
-    def recording(self, journal: Journal) -> Iterator[None]:
-        """Changes made inside, without any waiting, go into `journal`. `close` must follow."""
+    def record(self, journal: Journal, work: Callable[[], T]) -> T:
+        """Run `work`, whose changes go into `journal`. `close` must follow."""
         self._waiting.append(journal)
         self._recording = journal
         try:
-            yield
+            return work()
         finally:
             self._recording = None
 
