@@ -82,7 +82,7 @@ KINDS: Mapping[str, Kind] = {
     "data-set-aside": Kind("Take from it what you need, as the manual's page on backups says, and remove the folder."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(
-        'See "Mixed servers" in the manual\'s page on versions.',
+        'See "Mixed servers" in the manual\'s page "Differences from Consul".',
         public="The servers hold different states, or may come to; `troubleshoot` on a server says why.",
     ),
     "check-unattended": Kind(
