@@ -35,6 +35,8 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 P = ParamSpec("P")
 
 ERROR_BODY_BYTES_MAX = 64 * 1024
+REDIRECTED = 'redirect not followed; an agent redirects a name that has "//", or "." or ".." between slashes'
+UNVERIFIED = "tls: failed to verify certificate: "
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
 _TRUE = {"keys": "", "recurse": "", "stale": "", "global": "", "wan": "1", "prune": "1", "passing": "1"}
 """How Go's client writes the flags of a query that it does not write as "true". Errors show the URL."""
@@ -192,7 +194,7 @@ class API:
             return "http: server gave HTTP response to HTTPS client"
         if isinstance(error, ssl.SSLError):
             doubted = isinstance(error, ssl.SSLCertVerificationError)
-            return ("tls: failed to verify certificate: " if doubted else "") + tls_reason(error)
+            return (UNVERIFIED if doubted else "") + tls_reason(error)
         if isinstance(error, socket.gaierror):
             host = self.host.rpartition(":")[0] or self.host
             return f"dial tcp: lookup {host}: no such host"
@@ -210,7 +212,8 @@ class API:
 
 
 def _unexpected(status: int, body: bytes) -> str:
-    text = body.decode("utf-8", "replace")
+    # compat: Go's client follows the redirect, and so reads another key or reports a write that it has not made.
+    text = REDIRECTED if status == 301 else body.decode("utf-8", "replace")
     shortened = "" if text.endswith("\n\n") else text.rstrip("\n")
     return f"Unexpected response code: {status} ({shortened or text})"
 

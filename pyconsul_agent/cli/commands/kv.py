@@ -40,7 +40,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         pairs = api.json(call(read_tree, key, {}) if context.on("recurse") else call(read_key, key, {}), absent=404)
     except APIError as error:
         # compat: read errors come without the server's words, only with the status (1.10.11).
-        text = f"Unexpected response code: {error.status}" if error.status else str(error)
+        text = f"Unexpected response code: {error.status}" if error.status not in (0, 301) else str(error)
         return context.complain(f"Error querying Consul agent: {text}")
     if context.on("recurse"):
         _print_tree(context, pairs or [])

@@ -21,7 +21,7 @@ from pyconsul_agent.api.health import Health
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.http_api import API, UNVERIFIED, APIError, call
 from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
@@ -366,6 +366,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _silent(error: APIError) -> str:
     if error.status:
         return f"the agent refuses to tell about itself: {error}"
+    if UNVERIFIED in str(error):
+        return (
+            f"something answers, but its certificate is not accepted: {error}. "
+            "Check the CA (-ca-file, CONSUL_CACERT) and the expected name (-tls-server-name)"
+        )
     return (
         f"no agent answers: {error}. Does it run, and does it listen there (client_addr, -http-addr)? "
         "If it has stopped by itself, the line `fatal error` of its log says why"

@@ -493,3 +493,10 @@ def test_a_command_imports_only_what_it_needs(command):
         env={"CONSUL_HTTP_ADDR": CLOSED}, cwd=Path(__file__).parents[3],
     )  # fmt: skip
     assert not HEAVY & set(done.stderr.splitlines()[-1].split())
+
+
+@pytest.mark.parametrize("command", ["get", "put", "delete", "export"])
+def test_a_redirected_key_fails_with_the_reason(command):
+    code, out, err, seen = ask(["kv", command, "a//b"], lambda *_: (301, b""))
+    assert (code, out, len(seen)) == (1, "", 1)
+    assert 'code: 301 (redirect not followed; an agent redirects a name that has "//"' in err

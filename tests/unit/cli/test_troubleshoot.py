@@ -4,6 +4,8 @@ import io
 import json
 import re
 import socket
+import ssl
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -14,6 +16,7 @@ from pyconsul_agent.cli.commands.troubleshoot import Seen, dial_member, dns_faul
 from pyconsul_agent.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
+from tests.support.certificates import Authority, ServerFiles
 from tests.unit.cli.commands_support import ask
 from tests.unit.cli.golden_support import CLOSED
 
@@ -208,6 +211,22 @@ def test_no_agent_at_all():
     assert err.startswith("no agent answers: ")
     assert "connection refused. Does it run" in err
     assert "`fatal error` of its log" in err
+
+
+def test_a_certificate_of_another_authority_is_not_taken_for_a_stopped_agent(tmp_path):
+    files = ServerFiles(tmp_path)
+    (tmp_path / "other.pem").write_text(Authority("Other CA").pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.certificate, files.key)
+    with context.wrap_socket(socket.create_server(("127.0.0.1", 0)), server_side=True) as listener:
+        listener.settimeout(30)
+        address = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(listener.accept)
+            code, _, err, _ = ask(["troubleshoot", f"-http-addr={address}", f"-ca-file={tmp_path / 'other.pem'}"])
+    assert code == 1
+    assert err.startswith("something answers, but its certificate is not accepted: ")
+    assert "unknown authority. Check the CA" in err
 
 
 def test_an_agent_that_hangs_is_given_up(monkeypatch):
