@@ -261,6 +261,8 @@ _FAILED_STEPS = {
 def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO) -> API:
     """The client for a command's flags and environment. Raises SetupError."""
     settings = {**environ, **{variable: str(values[flag]) for flag, variable in VARIABLES.items() if values.get(flag)}}
+    if values.get("token") and not values.get("token-file"):  # compat: as 1.16; in 1.10 that variable beats the flag
+        settings.pop("CONSUL_HTTP_TOKEN_FILE", None)
     for name in ("CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY"):
         if environ.get(name):
             settings[name] = str(_boolean(name, environ[name], err))

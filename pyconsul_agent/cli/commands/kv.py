@@ -98,7 +98,9 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     key = arguments[0]
     data = data_of(context, arguments[1]) if len(arguments) == 2 else b""
     if context.on("base64"):
-        data = _from_base64(context, data)
+        # compat: Consul says so, writes an empty value all the same, and exits with 0.
+        with failing("Error! Cannot base 64 decode data", ValueError):
+            data = from_base64(data.decode("utf-8", "surrogateescape"))
     condition: dict[str, str | int] = {}
     index = context.number("modify-index")
     if context.on("cas"):
@@ -130,15 +132,6 @@ def data_of(context: Context, text: str) -> bytes:
     if text == "-":
         return context.stdin.read(STDIN_BYTES_MAX)
     return text.encode("utf-8", "surrogateescape")
-
-
-def _from_base64(context: Context, data: bytes) -> bytes:
-    try:
-        return from_base64(data.decode("utf-8", "surrogateescape"))
-    except ValueError as error:
-        # compat: 1.10.11 says so, writes an empty value all the same, and exits 0.
-        context.complain(f"Error! Cannot base 64 decode data: {error}")
-        return b""
 
 
 # --- delete --------------------------------------------------------------------------------------------------------

@@ -135,7 +135,6 @@ ANSWERS = {
         ("PUT", "/v1/event/fire/x?service=web&tag=v1", 200, {"ID": "28cb7e4f-b5b5-ae13-f4cf-1834bf3b1cc7"}),
     ],
     "kv-put": [("PUT", "/v1/kv/app/name", 200, b"true")],
-    "kv-put-base64-bad": [("PUT", "/v1/kv/app/b64", 200, b"true")],
     "kv-put-cas0-exists": [("PUT", "/v1/kv/app/name?cas=0", 200, b"false")],
     "kv-put-cas-new": [("PUT", "/v1/kv/app/casnew?cas=0", 200, b"true")],
     "kv-put-cas-wrong": [("PUT", "/v1/kv/app/name?cas=1", 200, b"false")],
@@ -339,6 +338,26 @@ def test_monitor_prints_lines_and_notes_the_end():
         code, out, err = replay({"argv": ["consul", "monitor", "-log-level=debug"]}, address)
     assert (code, out) == (1, "one\ntwo\n\n")
     assert err.startswith("Remote side ended the monitor!")
+
+
+def test_kv_put_writes_nothing_for_data_that_is_no_base64():
+    answer = replay({"argv": ["consul", "kv", "put", "-base64", "key", "!!"]}, CLOSED)
+    assert answer == (1, "", "Error! Cannot base 64 decode data: illegal base64 data at input byte 0\n")
+
+
+def test_the_flag_token_wins_over_the_token_file_of_the_environment(tmp_path):
+    (tmp_path / "token").write_text("admin\n")
+    seen = []
+
+    def answer(method, target, body, headers):
+        seen.append(headers.get("X-Consul-Token"))
+        return 200, ["dc1"]
+
+    environ = {"CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
+    with server(answer) as address:
+        for flags in ([], ["-token=restricted"]):
+            assert replay({"argv": ["consul", "catalog", "datacenters", *flags], "env": environ}, address)[0] == 0
+    assert seen == ["admin", "restricted"]
 
 
 def test_token_file_wins_over_token(tmp_path):
