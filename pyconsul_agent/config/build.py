@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyconsul_agent.config.definitions import OLD_SCRIPTS, SINGULAR, read
-from pyconsul_agent.config.options import Options, Raw
+from pyconsul_agent.config.fields import Raw
+from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import Field, fields, replace
 from pyconsul_agent.structs.base import seconds

@@ -13,7 +13,7 @@ TYPES = {
     "text": "string", "flag": "boolean", "texts": "list of strings", "text_map": "map of strings",
     "duration_map": "map of durations", "blocks": "list of blocks",
 }  # fmt: skip
-"""The kinds of `config.options` that the manual calls by another name."""
+"""The kinds of `config.fields` that the manual calls by another name."""
 
 OLDER_TLS = ("ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites", "verify_")
 """Prefixes of the top-level keys that `config.tls` moves into the block `tls`, and which reload with it."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pyconsul_agent.config.options import Raw
+from pyconsul_agent.config.fields import Raw
 
 _SINGULAR = {"service": "services", "check": "checks"}
 

@@ -1,0 +1,157 @@
+"""The status of a running raft node (leader, term, indexes, configuration), and subscriptions to its changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.raft.config import RaftConfig
+from pyconsul_agent.raft.core import Raft
+from pyconsul_agent.raft.types import LEADING, Refusal, Role
+from pyconsul_agent.runtime.raft.apply import Applier
+from pyconsul_agent.runtime.raft.disk import Persister
+from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
+from pyconsul_agent.runtime.raft.peers import Peers
+from pyconsul_agent.runtime.raft.stats import contact_text, raft_stats
+from pyconsul_agent.structs.operator import RaftStats
+from pyconsul_agent.structs.raft import (
+    Configuration,
+    LogEntry,
+    Server,
+)
+
+
+class RaftStatus:
+    """The part of `driver.RaftNode` that only observes. The node sets the fields below."""
+
+    running: bool
+    _config: RaftConfig
+    _me: Server
+    _clock: Clock
+    _raft: Raft
+    _applier: Applier
+    _disk: Persister
+    _peers: Peers
+    _watch: LeadershipWatch
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this server leads, as far as it knows, and has its state."""
+        return self.running and self._raft.role is LEADING and self._disk.restored.is_set()
+
+    @property
+    def leader_address(self) -> str:
+        """`ip:port` of the leader, "" when none is known."""
+        return self._raft.leader_address if self._leader_is_able() else ""
+
+    @property
+    def leader_id(self) -> str:
+        """ID of the leader, "" when none is known."""
+        return self._raft.leader_id if self._leader_is_able() else ""
+
+    def _leader_is_able(self) -> bool:
+        return self.running and (self._raft.role is not LEADING or self._disk.restored.is_set())
+
+    @property
+    def last_contact_s(self) -> float | None:
+        """Seconds since the leader was heard; 0 on the leader, None if never."""
+        return self._raft.last_contact(self._clock.boottime())
+
+    @property
+    def settled(self) -> bool:
+        """False until the newest snapshot is restored, and while the state is that of a restore not yet committed."""
+        return self._disk.restored.is_set() and not (self.running and self._raft.unproven)
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the state has been the cluster's at some time since the start."""
+        return 0 < self._raft.caught_up_at <= self._applier.index
+
+    @property
+    def caught_up_at(self) -> int:
+        """The cluster's commit index when this server first learned it after its start; 0 until then."""
+        return self._raft.caught_up_at
+
+    @property
+    def lease_valid(self) -> bool:
+        """Whether a default read may be answered now (promise P3); ask in the turn that reads the state."""
+        return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this leader is handing over, and so refuses proposals."""
+        return self.running and self._raft.is_transferring
+
+    @property
+    def term(self) -> int:
+        """Current term."""
+        return self._raft.term
+
+    @property
+    def last_index(self) -> int:
+        """Highest index of log or snapshot."""
+        return self._raft.last_index
+
+    @property
+    def last_term(self) -> int:
+        """Term of `last_index`."""
+        return self._raft.last_term
+
+    @property
+    def commit_index(self) -> int:
+        """Highest index known to be committed."""
+        return self._raft.commit_index
+
+    @property
+    def applied_index(self) -> int:
+        """Highest index that the state machine has."""
+        return self._applier.index
+
+    @property
+    def role(self) -> Role:
+        """What this server is in its term."""
+        return self._raft.role
+
+    @property
+    def refusals(self) -> Mapping[str, Refusal]:
+        """Who refused us a vote since a leader was last known, by ID."""
+        return self._raft.refusals
+
+    @property
+    def recovering(self) -> bool:
+        """Whether this server waits for every survivor of a recovery."""
+        return self._raft.recovering
+
+    @property
+    def dial_errors(self) -> Mapping[str, str]:
+        """Why peers could not be dialed when it was last tried, by ID."""
+        return self._peers.dial_errors
+
+    def configuration(self) -> tuple[Configuration, int]:
+        """The latest configuration and its index."""
+        return self._raft.configuration, self._raft.configuration_index
+
+    def position(self) -> RaftStats:
+        """How far this server is, for the leader's autopilot."""
+        contact = contact_text(self.last_contact_s, self.is_leader)
+        return RaftStats(last_contact=contact, last_term=self.last_term, last_index=self.last_index)
+
+    def stats(self) -> dict[str, str]:
+        """The raft section of `consul info`."""
+        return raft_stats(self._raft, self._me, self._applier, self._config, self._clock.boottime())
+
+    def on_leadership(self, callback: Callable[[bool, int], None]) -> None:
+        """Call `callback(is_leader, term)` whenever this server gains or loses leadership."""
+        self._watch.leadership.append(callback)
+
+    def on_jump(self, callback: Callable[[int, bool], None]) -> None:
+        """Call `callback(index, at_start)` when a snapshot has replaced the state. In the turn of `start`'s return."""
+        self._applier.on_jump = lambda index: callback(index, not self._disk.restored.is_set())
+
+    def on_empty(self, callback: Callable[[LogEntry], None]) -> None:
+        """Call `callback(entry)` for each no-op and barrier that is applied. As `on_jump`."""
+        self._applier.on_empty = callback
+
+    def on_leader_change(self, callback: Callable[[str, str], None]) -> None:
+        """Call `callback(address, id)` whenever another leader, or none, is known."""
+        self._watch.leader.append(callback)
