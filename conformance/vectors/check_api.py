@@ -45,7 +45,7 @@ from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator
 from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries
 from pyconsul_agent.server.endpoints.session import Sessions
-from pyconsul_agent.server.endpoints.shared import Near
+from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import unguarded
@@ -155,7 +155,7 @@ class Bench:
         log: Any = Silent()
         store, proposer, ttl = self.store, self.proposals, self._session_ttl_min_s
         blocking = Blocking(store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1))
-        near = Near(store, datacenter)
+        near = DistanceSorter(store, datacenter)
         remote: Any = None
         # The recorded CA is only read.
         core: Any = SimpleNamespace(store=store, raft=leading, log=log, config=SimpleNamespace(is_primary=True))

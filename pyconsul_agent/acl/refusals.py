@@ -34,12 +34,12 @@ def explained(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDe
 
 def missing(allows: Callable[[Authorizer, Any], bool], authorizer: Authorizer, request: Any) -> tuple[str, str | bytes]:
     """The last permission that a refused request was asked for in vain, with its name; empty if there is none."""
-    questions = _Questions(authorizer)
+    questions = _DenialRecorder(authorizer)
     allows(cast(Authorizer, questions), request)
     return questions.refused
 
 
-class _Questions:
+class _DenialRecorder:
     """An authorizer that remembers the last question to which it said no."""
 
     def __init__(self, authorizer: Authorizer) -> None:

@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from itertools import islice
 
 from pyconsul_agent.acl.authorizer import merged
-from pyconsul_agent.acl.rules import Oddities, Rules, parse_rules
+from pyconsul_agent.acl.rules import ParseWarnings, Rules, parse_rules
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -23,7 +23,7 @@ def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str
 
     `stored`: the policy has these rules already, so a rule with two levels is a warning too.
     """
-    odd = Oddities()
+    odd = ParseWarnings()
     rules = parse_rules(text, legacy=legacy, odd=odd)
     twice = (
         f"{_named(kind, name)} sets {field or 'its level'} twice, to {_shown(first)} and to {_shown(last)}"
@@ -42,7 +42,7 @@ def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str
     return [*warnings[:WARNINGS_MAX], "and more"] if len(warnings) > WARNINGS_MAX else warnings
 
 
-def _ignored(odd: Oddities) -> Iterator[str]:
+def _ignored(odd: ParseWarnings) -> Iterator[str]:
     for kind in odd.unknown_kinds:
         yield f"unknown kind of rule {_shown(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
     for kind, name, field, known in odd.unknown_fields:

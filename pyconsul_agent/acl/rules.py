@@ -53,7 +53,7 @@ class Rules(Record, eq=False):
     unnamed: Mapping[str, str]
 
 
-class Oddities(MutableRecord):
+class ParseWarnings(MutableRecord):
     """What was forgiven in a text, for `review`. Rules are named by kind and name."""
 
     known_kinds: Sequence[str] = ()
@@ -65,13 +65,13 @@ class Oddities(MutableRecord):
     """The rule, the field, and two levels."""
 
 
-def parse_rules(text: str, *, legacy: bool = False, odd: Oddities | None = None) -> Rules:
+def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = None) -> Rules:
     """The rules of a policy's text. `legacy`: as tokens of before 1.4 have them, where every kind means a prefix.
 
     Raises RPCError with Consul's text.
     """
     try:
-        found = _decoded(text, legacy, odd or Oddities())
+        found = _decoded(text, legacy, odd or ParseWarnings())
     except DecodeError as error:
         raise RPCError(f"Failed to parse ACL rules: {error}") from None
     _check(found, legacy)
@@ -130,7 +130,7 @@ def _shown(base: str, rule: Rule) -> str:
 # --- from text to items, from items to rules --------------------------------------------------------------------
 
 
-def _decoded(text: str, legacy: bool, odd: Oddities) -> Rules:
+def _decoded(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     if len(text) > CHARACTERS_MAX:
         raise DecodeError(f"{len(text)} characters are too many, {CHARACTERS_MAX} are allowed")
     text = text.removeprefix("\ufeff")
@@ -154,7 +154,7 @@ def _decoded(text: str, legacy: bool, odd: Oddities) -> Rules:
 class _Reader:
     """Makes rules of items. `source` is the HCL text, which errors point into; empty for JSON."""
 
-    def __init__(self, source: str, odd: Oddities) -> None:
+    def __init__(self, source: str, odd: ParseWarnings) -> None:
         self.source = source
         self.odd = odd
 

@@ -11,7 +11,7 @@ ValueT = TypeVar("ValueT")
 ENTRIES_MAX = 8192
 
 
-class Remembered(Generic[ValueT]):
+class RowCache(Generic[ValueT]):
     """Rows by key; that there is no such row is never remembered. The least recently used go first."""
 
     def __init__(self, ttl_s: float, entries_max: int = ENTRIES_MAX) -> None:

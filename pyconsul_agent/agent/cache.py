@@ -239,7 +239,7 @@ class Cache:
                 return _of_entry(entry, hit=False)
             index = entry.index
             if entry.error is not None:
-                if entry.excuses(request, now):
+                if entry.allows_stale_on_error(request, now):
                     return _of_entry(entry, hit=True, age_s=entry.age_s(now))
                 raise entry.error.with_traceback(None)
             if entry.gone:

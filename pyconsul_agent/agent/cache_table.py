@@ -99,7 +99,7 @@ class Entry(MutableRecord, eq=False):
             return False
         return not 0 < asked.max_age < (now - self.fetched_at) * 1e9
 
-    def excuses(self, asked: QueryOptions, now: float) -> bool:
+    def allows_stale_on_error(self, asked: QueryOptions, now: float) -> bool:
         """Whether the old value may stand in for a fetch that failed (`stale-if-error`)."""
         return self.valid and self.age_s(now) < seconds(asked.stale_if_error)
 

@@ -57,7 +57,7 @@ class _Entry(MutableRecord):
     renewals: Notifier = field(default_factory=Notifier)
 
 
-class Leaves:
+class LeafCertificates:
     """Has no task of its own: those who ask do the work."""
 
     def __init__(self, caller: Caller, cache: Cache, clock: Clock, draw: random.Random, log: Log) -> None:

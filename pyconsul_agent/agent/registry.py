@@ -12,8 +12,8 @@ from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks import exposed
 from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.runners import (
+    DetachedProbes,
     Result,
-    SetAside,
     Tools,
     TTLTimer,
     alias_result,
@@ -22,7 +22,7 @@ from pyconsul_agent.agent.checks.runners import (
     run_alias,
     run_probe,
 )
-from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, KeptStatuses, digest
+from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, SavedStatuses, digest
 from pyconsul_agent.agent.checks.status import is_first_reason
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
@@ -75,7 +75,7 @@ class CheckSettings(Record):
     """Whether the checks in a service's definition carry their interval and time-out, as in later versions."""
 
 
-class Before(Record):
+class PreReloadState(Record):
     """How things stood before a reload. `said`: the last words of TTL checks."""
 
     services: Mapping[str, ServiceEntry]
@@ -110,7 +110,7 @@ class Registry:
         self._log = log
         self._definitions: dict[str, CheckType] = {}
         self._runners: dict[str, asyncio.Task[None]] = {}
-        self._set_aside = SetAside()
+        self._set_aside = DetachedProbes()
         self._deferrals: dict[str, asyncio.TimerHandle] = {}
         self._ttl: dict[str, TTLTimer] = {}
         self._alias_changed: dict[str, asyncio.Event] = {}
@@ -118,7 +118,7 @@ class Registry:
         self._stopped = False
         self._rollbacks = Rollbacks()
         self.exposed = exposed.ExposedChecks(state, self._definitions, expose_ports, log)
-        self.kept = KeptStatuses(state, self._definitions, persistence, tools.clock)
+        self.kept = SavedStatuses(state, self._definitions, persistence, tools.clock)
         state.watch(self._wake_aliases)
 
     # --- life -------------------------------------------------------------------------------------------------
@@ -395,11 +395,13 @@ class Registry:
         for check in checks:
             self._admit(check, from_config=True)
 
-    def unload(self) -> Before:
+    def unload(self) -> PreReloadState:
         """Take everything out, but not from disk. Gives what `carry_over` wants."""
         services, checks = self.state.entries()
         checks = {identity: entry for identity, entry in checks.items() if not self.kept.is_unconfirmed(identity)}
-        before = Before(services, checks, {identity: timer.last_output for identity, timer in self._ttl.items()})
+        before = PreReloadState(
+            services, checks, {identity: timer.last_output for identity, timer in self._ttl.items()}
+        )
         for identity in list(self._runners):
             self._stop_runner(identity, may_return=True)
         for identity in self.state.live_services():
@@ -408,7 +410,7 @@ class Registry:
             self.state.remove_check(identity)
         return before
 
-    def carry_over(self, before: Before) -> None:
+    def carry_over(self, before: PreReloadState) -> None:
         """Give checks that are here again the status and output that they had; what is as it was needs no sync."""
         self._set_aside.cancel()
         self.state.carry_over(before.services, before.checks)

@@ -67,7 +67,7 @@ class Definition(Record):
         return parse(self.block, exempt=handlers.KEYS)
 
 
-def understood(
+def parse_watches(
     blocks: Sequence[Mapping[str, Any]], environ: Mapping[str, str], *, log: Log | None = None
 ) -> tuple[Definition, ...]:
     """The `watches` of a configuration. Raises ConfigError naming the one that is wrong."""

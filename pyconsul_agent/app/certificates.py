@@ -9,7 +9,7 @@ from operator import attrgetter
 from pyconsul_agent.env.certificates import Certificate, forbidden_names, read_certificate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import AgentTLS, Contexts, Material
+from pyconsul_agent.env.tls import AgentTLS, Contexts, TLSMaterial
 from pyconsul_agent.env.tls_names import covers
 from pyconsul_agent.structs.observations import Lifetime
 
@@ -22,7 +22,7 @@ Finding = tuple[bool, str, Mapping[str, object]]
 """Whether it is an error, its message, and the pairs of its log line."""
 
 
-class Inspection:
+class CertificateInspector:
     """Examines the certificates in use. `server_name` is what other servers expect of this one; empty for a client."""
 
     def __init__(self, tls: AgentTLS, wall_ns: Callable[[], int], *, server_name: str) -> None:
@@ -116,7 +116,7 @@ class Inspection:
             yield False, "the certificate of this server must be for servers and for clients, it is not", {}
 
 
-class OwnCertificates(Inspection):
+class OwnCertificates(CertificateInspector):
     """The same for a running agent, which logs the findings."""
 
     def __init__(self, tls: AgentTLS, log: Log, wall_ns: Callable[[], int], *, server_name: str) -> None:
@@ -135,14 +135,14 @@ class OwnCertificates(Inspection):
             await sleep(DAY_S)
 
 
-def _forbidden(material: Material) -> list[str]:
+def _forbidden(material: TLSMaterial) -> list[str]:
     try:
         return forbidden_names(material.chain[0], [*material.chain[1:], *material.authorities])
     except ValueError:  # an authority that only OpenSSL reads: the handshakes will tell
         return []
 
 
-def _signers(material: Material) -> Iterator[Certificate]:
+def _signers(material: TLSMaterial) -> Iterator[Certificate]:
     """Those above its certificate, or without any the last to end of all. Of namesakes the last to end counts."""
     known: dict[str, Certificate] = {}
     for der in (*material.chain[1:], *material.authorities):

@@ -14,7 +14,7 @@ from pyconsul_agent.agent.joining import JoinFailed, join_early, join_once, join
 from pyconsul_agent.agent.persist import lock_data_dir, node_id
 from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
-from pyconsul_agent.agent.watches import Answer, Watches, understood
+from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.files import socket_owner
@@ -40,9 +40,9 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.shortcuts import has_shortcuts
-from pyconsul_agent.env.systemd_notify import Notices
+from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.tls import AgentTLS, Contexts, Issued, contents, load_contexts
+from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, contents, load_contexts
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, Removed, StartAgain
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
@@ -79,7 +79,7 @@ class Agent:
     ) -> None:
         self.options = self._started_with = options
         self._env = env
-        self._issued: Issued | None = None
+        self._issued: IssuedCertificate | None = None
         self._tls = AgentTLS(self._contexts(options), domain=options.domain)
         self.finished = asyncio.Event()
         self.exit_code = 0
@@ -133,7 +133,7 @@ class Agent:
         poster = HTTPPoster(factories.make_client(env, AgentTLS()))  # the agent's certificate is not for them
         self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(
-            reread, env.blocking, self._registry, self._log, self._take_over, Notices(env.environ)
+            reread, env.blocking, self._registry, self._log, self._take_over, SystemdNotifier(env.environ)
         )
 
     def _make_agent_side(self) -> None:
@@ -210,7 +210,7 @@ class Agent:
         options = self.options
         self._log.info(options.presented.summary)
         with locating(options.origins):
-            watches = understood(options.watches, self._env.environ, log=self._log)
+            watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.kept.load()
             load(self._registry, Definitions(options.services, options.checks))
         self._tasks.start(self._registry.kept.run(), "statuses of checks")
@@ -297,7 +297,7 @@ class Agent:
         self._tasks.start(source.run(), "auto encrypt")
         self._tasks.start(source.follow(lambda asked: self.delegate.call(CONNECT_CA_ROOTS, asked)), "CA roots")
 
-    def _take_certificate(self, issued: Issued) -> None:
+    def _take_certificate(self, issued: IssuedCertificate) -> None:
         self._issued = issued
         self._tls.now = self._contexts(self.options)
 
@@ -411,7 +411,7 @@ class Agent:
         """What may change while the agent runs and is not the registry's. Raises ConfigError, with nothing changed."""
         options = reloaded(self.options, fresh)
         dns_config(options, self._own_tokens)  # raises ConfigError
-        watches = understood(options.watches, self._env.environ, log=self._log)
+        watches = parse_watches(options.watches, self._env.environ, log=self._log)
         try:
             contexts = self._contexts(options)
         except ConfigError as error:

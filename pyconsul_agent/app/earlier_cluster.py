@@ -11,7 +11,7 @@ from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.structs.enrollment import Authority, Greeting
@@ -39,13 +39,17 @@ async def greetings(
     return dict(sorted(found.items()))
 
 
-async def give_way(holdings: Holdings, exchange: Exchange, seeds: Seeds, fatal: Callable[[ConsulError], None]) -> None:
+async def give_way(
+    identity_store: IdentityStore, exchange: Exchange, seeds: Seeds, fatal: Callable[[ConsulError], None]
+) -> None:
     """End a founder that is still the only server when a rival comes up, which was down at its first start."""
-    identity = holdings.identity
-    voucher = [certificates.fingerprint_of(Authority(certificate=holdings.trust.succession[0]))]
-    while len(holdings.trust.servers) == 1 and any(holdings.now < each.ends for each in identity.join_tokens):
+    identity = identity_store.identity
+    voucher = [certificates.fingerprint_of(Authority(certificate=identity_store.trust.succession[0]))]
+    while len(identity_store.trust.servers) == 1 and any(
+        identity_store.now < each.ends for each in identity.join_tokens
+    ):
         for server, greeting in (await greetings(exchange, seeds, voucher)).items():
-            if greeting.begins < holdings.trust.begins:
+            if greeting.begins < identity_store.trust.begins:
                 fatal(ConsulError(founded_already(server, identity.name)))
                 return
         await sleep(LOOK_S)

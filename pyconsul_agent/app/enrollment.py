@@ -8,7 +8,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.app.earlier_cluster import give_way
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
-from pyconsul_agent.app.restore_rejoin import Reunion
+from pyconsul_agent.app.restore_rejoin import RestoreRejoin
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -16,10 +16,10 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.tls import AgentTLS, Issued
+from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.runtime.enrollment.ca_copy import keep_ca_copy
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings, own_key
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
@@ -36,7 +36,13 @@ class Enrollment:
     """`show` is handed each certificate, the first one at once. Raises ConfigError."""
 
     def __init__(
-        self, options: Options, env: Env, log: Log, tokens: OwnTokens, tls: AgentTLS, show: Callable[[Issued], None]
+        self,
+        options: Options,
+        env: Env,
+        log: Log,
+        tokens: OwnTokens,
+        tls: AgentTLS,
+        show: Callable[[IssuedCertificate], None],
     ) -> None:
         identity = stored_identity(env.files, options.data_dir)
         if identity is None:
@@ -56,27 +62,29 @@ class Enrollment:
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
         self._backups: Backups | None = None
-        self._reunion: Reunion | None = None
+        self._reunion: RestoreRejoin | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
-        self._holdings = Holdings(identity, key, path, env.files, env.blocking, env.clock, self._use)
+        self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
         if options.server:
-            self._holdings.sign_own(trust, self._lifetime_s)
+            self._identity_store.sign_own(trust, self._lifetime_s)
         else:
             self._use(identity.grant)
 
     @property
     def keyring(self) -> Keyring:
         """The gossip keys."""
-        return _keyring(self._holdings.trust)
+        return _keyring(self._identity_store.trust)
 
     def service(self, core: Core, remote: Remote, is_ready: Callable[[], bool]) -> EnrollmentService:
         """The part of a server."""
-        self._service = EnrollmentService(core, remote, is_ready, self._holdings, self._lifetime_s, self._before_return)
+        self._service = EnrollmentService(
+            core, remote, is_ready, self._identity_store, self._lifetime_s, self._before_return
+        )
         self._peers.is_client = self._service.is_client
         backup = self._options.backup
         path = backup.path or f"{self._options.data_dir}/backups"
-        self._backups = Backups(core, self._holdings, path=path, interval_s=backup.interval, retain=backup.retain)
+        self._backups = Backups(core, self._identity_store, path=path, interval_s=backup.interval, retain=backup.retain)
         return self._service
 
     def backup_status(self) -> BackupStatus:
@@ -85,21 +93,23 @@ class Enrollment:
 
     def start(self, tasks: TaskOwner, lan: GossipPool, find: Find, fatal: Callable[[BaseException], None]) -> None:
         """Once the pool runs."""
-        options, env, holdings = self._options, self._env, self._holdings
+        options, env, identity_store = self._options, self._env, self._identity_store
         self._lan = lan
-        seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, holdings.key)
-        reunion = Reunion(holdings, exchange, seeds, lan, env, self._log, data_dir=options.data_dir, fatal=fatal)
-        renewal = Renewal(holdings, exchange, seeds, lan, env, self._log, reunion.take, fatal)
+        seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, identity_store.key)
+        reunion = RestoreRejoin(
+            identity_store, exchange, seeds, lan, env, self._log, data_dir=options.data_dir, fatal=fatal
+        )
+        renewal = Renewal(identity_store, exchange, seeds, lan, env, self._log, reunion.take, fatal)
         self._reunion = reunion
         tasks.start(renewal.keep(), "enrollment's file")
         if options.enrollment.ca_copy:
-            tasks.start(keep_ca_copy(options.enrollment.ca_copy, holdings, env, self._log), "copy of the CA")
+            tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, self._log), "copy of the CA")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
         else:
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
-            tasks.start(give_way(holdings, exchange, seeds, fatal), "search for an earlier cluster")
+            tasks.start(give_way(identity_store, exchange, seeds, fatal), "search for an earlier cluster")
             tasks.start(reunion.call(), "call after a restore")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
@@ -111,8 +121,10 @@ class Enrollment:
 
     def _use(self, grant: Grant) -> None:
         authorities = certificates("".join(each.certificate for each in grant.trust.authorities))
-        key = issuing.key_pem(self._holdings.key)
-        self._show(Issued(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s))
+        key = issuing.key_pem(self._identity_store.key)
+        self._show(
+            IssuedCertificate(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s)
+        )
         self._peers.use(grant.trust)
         self._tokens.provide({"agent": grant.agent_token, "dns": grant.dns_token})
         if self._lan is not None:

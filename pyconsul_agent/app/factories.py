@@ -45,11 +45,11 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shortcuts import has_shortcuts
-from pyconsul_agent.env.tls import AgentTLS, Issued
+from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.agent import Identity
 from pyconsul_agent.interfaces.http.connect_ca import LeafSource
-from pyconsul_agent.interfaces.http.non_api_paths import Outside
+from pyconsul_agent.interfaces.http.non_api_paths import NonAPIPaths
 from pyconsul_agent.interfaces.http.profiles import Profiles
 from pyconsul_agent.interfaces.http.server.gate import Gate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
@@ -142,7 +142,7 @@ def make_auto_encrypt(
     options: Options,
     env: Env,
     tls: AgentTLS,
-    take: Callable[[Issued], None],
+    take: Callable[[IssuedCertificate], None],
     tokens: OwnTokens,
     node: Delegate,
     log: Log,
@@ -314,9 +314,9 @@ def make_leaves(env: Env, node: Node, cache: Cache, log: Log) -> LeafSource:
 
     @functools.cache
     def source() -> LeafSource:
-        from pyconsul_agent.agent.leaf_certificates import Leaves
+        from pyconsul_agent.agent.leaf_certificates import LeafCertificates
 
-        return Leaves(node, cache, env.clock, env.random, log.named("connect")).get
+        return LeafCertificates(node, cache, env.clock, env.random, log.named("connect")).get
 
     return lambda service, asked, dns_names=(): source()(service, asked, dns_names)
 
@@ -344,7 +344,7 @@ def make_pipeline(
     env: Env,
     node: Node,
     routes: list[Route],
-    outside: Outside,
+    outside: NonAPIPaths,
     gate: Gate | None,
     metrics: Metrics,
     log: Log,
@@ -376,10 +376,10 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
     return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
 
 
-def make_outside(options: Options, env: Env, gate: Gate | None) -> Outside:
+def make_outside(options: Options, env: Env, gate: Gate | None) -> NonAPIPaths:
     """What HTTP offers beside the API: the web interface and profiles, where they are on."""
     profiles = Profiles() if options.enable_debug or gate is not None else None
-    return Outside(make_ui(options, env), profiles, gate, later_errors=options.presented.later_errors)
+    return NonAPIPaths(make_ui(options, env), profiles, gate, later_errors=options.presented.later_errors)
 
 
 def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: ShortcutParts | None, log: Log) -> HTTPServer:

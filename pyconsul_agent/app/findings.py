@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.agent.findings.kinds import KINDS
-from pyconsul_agent.agent.findings.ledger import Ledger
-from pyconsul_agent.app.certificates import Inspection
+from pyconsul_agent.agent.findings.ledger import FindingTracker
+from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import SET_ASIDE, Options
 from pyconsul_agent.env.base import Env
@@ -62,7 +62,7 @@ class Findings:
         node: ServerNode | ClientNode,
         registry: Registry,
         *,
-        certificates: Inspection,
+        certificates: CertificateInspector,
         tokens: OwnTokens,
         sync: AntiEntropy,
         join_error: Callable[[], str],
@@ -77,7 +77,7 @@ class Findings:
         self._sync = sync
         self._join_error = join_error
         self._backups = backups or BackupStatus
-        self._ledger = Ledger()
+        self._ledger = FindingTracker()
         self._turn = asyncio.Lock()
         self._scale = 1
         self._reused_until = self._wide_until = self._retry_due = -math.inf

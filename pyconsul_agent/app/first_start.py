@@ -21,7 +21,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.identity_store import own_key, write_identity
-from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_prepared, token_rows, vouched
+from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_prepared, token_rows, with_prepared_ca
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
@@ -119,7 +119,7 @@ async def _founded_as_prepared(options: Options, env: Env, log: Log, key: issuin
     if not (options.retry_join or options.start_join):
         log.warn("Without -retry-join, this server cannot tell whether the cluster of -init-file exists already")
     plain = _founded(options, env, key)
-    grant = replace(plain.grant, trust=vouched(plain.grant.trust, prepared))
+    grant = replace(plain.grant, trust=with_prepared_ca(plain.grant.trust, prepared))
     return replace(plain, grant=grant, join_tokens=token_rows(prepared))
 
 

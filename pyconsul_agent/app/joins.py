@@ -72,10 +72,10 @@ def cloud_warnings(options: Options) -> list[str]:
 
 def _doubts(options: Options, key: str) -> Iterator[str]:
     for text in filter(is_cloud, getattr(options, key)):
-        from pyconsul_agent.agent.cloud.settings import doubts, settings_of
+        from pyconsul_agent.agent.cloud.settings import ignored_settings, settings_of
 
         try:
-            yield from doubts(settings_of(text))
+            yield from ignored_settings(settings_of(text))
         except ValueError as error:
             raise ConfigError(f"{key}: cloud auto-join: {error}") from None
 

@@ -16,7 +16,7 @@ from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.meters import HTTPMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED
 from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Registry
-from pyconsul_agent.telemetry.statsd import Outlet, Render, dogstatsd_line, statsd_line
+from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_line, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
 
 LAG_PROBE_S = 1.0
@@ -130,14 +130,14 @@ class Metrics:
         self._env.host.close()
 
 
-def outlets(options: TelemetryOptions, env: Env, log: Log) -> tuple[Outlet, ...]:
+def outlets(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdSink, ...]:
     """The sinks outside that the options name. Raises ConfigError."""
     named = log.named("telemetry")
-    made: list[Outlet] = []
+    made: list[StatsdSink] = []
 
     def add(address: str, render: Render, *, stream: bool = False) -> None:
         try:
-            made.append(Outlet(address, render, env.user_net, env.user_resolver, named, stream=stream))
+            made.append(StatsdSink(address, render, env.user_net, env.user_resolver, named, stream=stream))
         except ValueError:
             raise ConfigError(f"telemetry: {address!r} is not host:port") from None
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.persist import checked_node_id
-from pyconsul_agent.agent.watches import understood
+from pyconsul_agent.agent.watches import parse_watches
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
-from pyconsul_agent.app.certificates import Inspection
+from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.joins import cloud_warnings, missing_servers
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
@@ -34,7 +34,7 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
         if options.node_id:
             checked_node_id(options.node_id)
         bootstrap_entries(options.config_entries)
-        understood(options.watches, environ)
+        parse_watches(options.watches, environ)
         dns_config(options, OwnTokens())
         socket_owner(options)
         if problem := port_problem(options.services, (options.ports.sidecar_min_port, options.ports.sidecar_max_port)):
@@ -81,5 +81,5 @@ def _of_certificates(options: Options, env: Env) -> list[str]:
     name = tls.server_name(options.datacenter) if options.server else ""
     return [
         " ".join([message, *(f'{key}="{value}"' for key, value in pairs.items())])
-        for _, message, pairs in Inspection(tls, env.clock.wall_ns, server_name=name).findings()
+        for _, message, pairs in CertificateInspector(tls, env.clock.wall_ns, server_name=name).findings()
     ]

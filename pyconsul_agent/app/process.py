@@ -23,7 +23,7 @@ from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.heap import Heap
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
-from pyconsul_agent.env.systemd_notify import Notices
+from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, one_line
@@ -123,7 +123,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
     logs = log_stream(options, env)
     log = logs.logger()
     signals: asyncio.Queue[str] = asyncio.Queue(16)
-    notices = Notices(env.environ)
+    notices = SystemdNotifier(env.environ)
     undo = on_signals(lambda word: None if signals.full() else signals.put_nowait(word))
     agent: Agent | None = None
     code, stopped = 1, 0 if env.environ.get(CLEAN_STOP) == "1" else 1
@@ -259,7 +259,7 @@ async def _ending(signals: asyncio.Queue[str]) -> str:
 
 
 async def _until_told(
-    agent: Agent, signals: asyncio.Queue[str], logs: LogStream, notices: Notices, stopped: int = 1
+    agent: Agent, signals: asyncio.Queue[str], logs: LogStream, notices: SystemdNotifier, stopped: int = 1
 ) -> int:
     """Wait for the agent's own end or for a signal that ends it; leave if that is configured, else give `stopped`."""
     log = logs.logger()

@@ -14,7 +14,7 @@ from pyconsul_agent.agent.reload import Definitions, examine, exchange
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.systemd_notify import Notices
+from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 
 Reread = Callable[[], Options]
@@ -38,7 +38,7 @@ class Reloader:
         registry: Registry,
         log: Log,
         take_over: Callable[[Options], None],
-        notices: Notices,
+        notices: SystemdNotifier,
     ) -> None:
         self._reread = reread
         self._blocking = blocking

@@ -17,7 +17,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, StartAgain, reason_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings, write_identity
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, write_identity
 from pyconsul_agent.runtime.enrollment.renewal import Seeds, generation_of
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.enrollment.restoring import authorities_in
@@ -31,12 +31,12 @@ LOOK_REUSED_S = 1.0
 NAMED_AFTER_S = 120.0
 
 
-class Reunion:
+class RestoreRejoin:
     """`fatal` ends the agent; with `StartAgain` it begins anew."""
 
     def __init__(
         self,
-        holdings: Holdings,
+        identity_store: IdentityStore,
         exchange: Exchange,
         seeds: Seeds,
         lan: GossipPool,
@@ -46,7 +46,7 @@ class Reunion:
         data_dir: str,
         fatal: Callable[[ConsulError], None],
     ) -> None:
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._exchange = exchange
         self._seeds = seeds
         self._lan = lan
@@ -60,7 +60,7 @@ class Reunion:
 
     def take(self, grant: Grant) -> None:
         """Use a grant of another server. One of a restored cluster cannot be used beside this server's raft state."""
-        own = self._holdings
+        own = self._identity_store
         if grant.trust.restored <= own.trust.restored:
             own.take(grant)
             return
@@ -89,7 +89,7 @@ class Reunion:
             self._log.warn("cannot read which machines to call: give them -retry-join", file=path, error=str(error))
             return
         named_at, rounds = env.clock.monotonic() + NAMED_AFTER_S, 0
-        while awaited.names and self._holdings.now < awaited.until:
+        while awaited.names and self._identity_store.now < awaited.until:
             if rival := await self._earlier_leader():
                 self._contested(rival, has_followers=awaited.has_followers or self._has_followers)
             else:
@@ -115,7 +115,7 @@ class Reunion:
         await self._env.blocking(lambda: self._env.files.write_atomic(path, gojson.encode(awaited)))
 
     def _still(self, awaited: Awaited) -> Awaited:
-        restored = self._holdings.trust.restored
+        restored = self._identity_store.trust.restored
         back = {each.name.lower() for each in self._lan.members() if generation_of(each) >= restored}
         left = {name: host for name, host in zip(awaited.names, awaited.hosts, strict=False) if name not in back}
         has_followers = awaited.has_followers or self._has_followers or len(back) > 1
@@ -135,7 +135,7 @@ class Reunion:
 
     async def _earlier_leader(self) -> str:
         """A server from before the restore that has a leader; empty if none is seen."""
-        own, now = self._holdings, self._env.clock.monotonic
+        own, now = self._identity_store, self._env.clock.monotonic
         async with self._looking:
             if now() >= self._reused_until:
                 trust = own.trust

@@ -36,7 +36,7 @@ from pyconsul_agent.version import Server
 from pyconsul_agent.wire.cloud_join import is_cloud
 
 if TYPE_CHECKING:
-    from pyconsul_agent.client.auto_encrypt import Wanted
+    from pyconsul_agent.client.auto_encrypt import CertificateRequest
 
 SESSION_TTL_MIN_S = 10.0
 UNLIMITED_S = 10 * 365 * 86400.0
@@ -107,11 +107,11 @@ def _plain_joins(options: Options) -> tuple[str, ...]:
     return tuple(address for address in options.retry_join + options.start_join if not is_cloud(address))
 
 
-def wanted_certificate(options: Options) -> Wanted:
+def wanted_certificate(options: Options) -> CertificateRequest:
     """What a client agent asks servers for with `auto_encrypt`."""
-    from pyconsul_agent.client.auto_encrypt import Wanted
+    from pyconsul_agent.client.auto_encrypt import CertificateRequest
 
-    return Wanted(
+    return CertificateRequest(
         node_name=options.node_name,
         datacenter=options.datacenter,
         dns_names=options.auto_encrypt.dns_san,

@@ -18,7 +18,7 @@ from pyconsul_agent.env.certificates import request_certificate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.env.tls import Issued
+from pyconsul_agent.env.tls import IssuedCertificate
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
@@ -49,7 +49,7 @@ SPREAD_S = 30.0
 READ_BYTES = 64 * 1024
 
 
-class Wanted(Record):
+class CertificateRequest(Record):
     """What the certificate is to say, and whom to ask: join addresses, of which the ports do not count."""
 
     node_name: str
@@ -65,13 +65,13 @@ class AutoEncrypt:
 
     def __init__(
         self,
-        wanted: Wanted,
+        wanted: CertificateRequest,
         dialer: ServerDialer,
         resolver: Resolver,
         clock: Clock,
         rng: random.Random,
         log: Log,
-        take: Callable[[Issued], None],
+        take: Callable[[IssuedCertificate], None],
         token: Callable[[], str] = lambda: "",
         members: Callable[[], Sequence[Member]] = tuple,
         find: Callable[[Sequence[str]], Awaitable[Sequence[str]]] | None = None,
@@ -206,7 +206,7 @@ class AutoEncrypt:
             for root in signed.connect_ca_roots.roots or ()
             for pem in (root.root_cert, *(root.intermediate_certs or ()))
         ]
-        issued = Issued(
+        issued = IssuedCertificate(
             chain=certificates(signed.issued_cert.cert_pem),
             key=key,
             authorities=certificates("\n".join(signed.manual_ca_roots or ())),

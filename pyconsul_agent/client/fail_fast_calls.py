@@ -14,7 +14,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-class UnheldCalls:
+class FailFastCalls:
     """Implements `agent.delegate.Caller`.
 
     A server holds a default read until there is a leader. So once one was missing, such a read is preceded by the

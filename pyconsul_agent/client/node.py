@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
-from pyconsul_agent.client.fail_fast_calls import UnheldCalls
+from pyconsul_agent.client.fail_fast_calls import FailFastCalls
 from pyconsul_agent.client.read_shortcuts import ClientReads
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
@@ -110,7 +110,7 @@ class ClientNode(LanMember):
         )
         self._waits = SharedWaits(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
-        self.unheld = UnheldCalls(self._router, self._meter, config.datacenter)
+        self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)
         self._acls = self._make_acls(env, tokens or OwnTokens())
         self.tokens: TokenResolver = self._acls or Unrestricted()
         self._streams = Streams(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, Ch
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of, service_of
 from pyconsul_agent.structs.sidecars import NoSidecarPort, free_port
 from pyconsul_agent.wire.expectations import new_expectation_problem
-from pyconsul_agent.wire.go.mapstructure import Decoded, alone, decode_file, kind_of
+from pyconsul_agent.wire.go.mapstructure import Decoded, decode_file, kind_of, unwrap_single
 
 T = TypeVar("T")
 
@@ -43,7 +43,7 @@ WORDS: Mapping[About, str] = {
 def read(form: type[T], path: str, value: Any, outcome: Decoded, old_scripts: list[str]) -> list[T]:
     """The definitions under one key. `outcome` gets what is wrong with them, `old_scripts` each `script`."""
     if path in SINGULAR:
-        return [_read(form, path, alone(value), outcome, old_scripts)]
+        return [_read(form, path, unwrap_single(value), outcome, old_scripts)]
     if not isinstance(value, list):
         outcome.errors.append(f"'{path}': source data must be an array or slice, got {kind_of(value)}")
         return []
@@ -72,7 +72,7 @@ def _checks_with_args(key: str, value: Any, path: str, old_scripts: list[str]) -
     if key.lower() not in ("check", "checks"):
         return value
     where = f"{path}.{key.lower()}"
-    value = alone(value) if key.lower() == "check" else value
+    value = unwrap_single(value) if key.lower() == "check" else value
     if not isinstance(value, list):
         return _with_args(value, where, old_scripts)
     return [_with_args(each, f"{where}[{number}]", old_scripts) for number, each in enumerate(value)]
@@ -129,7 +129,9 @@ def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) 
     return ""
 
 
-def doubts(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool) -> Iterator[str]:
+def startup_warnings(
+    services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool
+) -> Iterator[str]:
     """Why an agent might not start with these definitions, though flags or what it has registered may help."""
     known = {identity for service in services for identity in ids_of(service)}
     for check in checks:

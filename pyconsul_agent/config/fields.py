@@ -16,7 +16,7 @@ Raw = Mapping[str, Any]
 EMPTY: Mapping[str, Any] = MappingProxyType({})
 
 
-class Declared(TypedDict, total=False):
+class FieldOptions(TypedDict, total=False):
     """What an option may say besides its default."""
 
     key: str
@@ -27,70 +27,70 @@ class Declared(TypedDict, total=False):
     """A reload takes it over."""
 
 
-def _option(kind: str, default: Any, more: Declared) -> Any:
+def _option(kind: str, default: Any, more: FieldOptions) -> Any:
     metadata = {"kind": kind, "key": "", **more}
     if default is EMPTY:
         return field(default_factory=lambda: EMPTY, metadata=metadata)
     return field(default=default, metadata=metadata, repr=kind != "blocks")  # those of watches may hold tokens
 
 
-def text(default: str = "", **more: Unpack[Declared]) -> str:
+def text(default: str = "", **more: Unpack[FieldOptions]) -> str:
     """A string."""
     return _option("text", default, more)  # type: ignore[no-any-return]
 
 
-def flag(default: bool = False, **more: Unpack[Declared]) -> bool:
+def flag(default: bool = False, **more: Unpack[FieldOptions]) -> bool:
     """A boolean."""
     return _option("flag", default, more)  # type: ignore[no-any-return]
 
 
-def tristate(**more: Unpack[Declared]) -> bool | None:
+def tristate(**more: Unpack[FieldOptions]) -> bool | None:
     """A boolean whose default depends on the others; `validate` decides it."""
     return _option("flag", None, more)  # type: ignore[no-any-return]
 
 
-def integer(default: int = 0, **more: Unpack[Declared]) -> int:
+def integer(default: int = 0, **more: Unpack[FieldOptions]) -> int:
     """A whole number."""
     return _option("integer", default, more)  # type: ignore[no-any-return]
 
 
-def number(default: float = 0.0, **more: Unpack[Declared]) -> float:
+def number(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
     """A number."""
     return _option("number", default, more)  # type: ignore[no-any-return]
 
 
-def duration(default: float = 0.0, **more: Unpack[Declared]) -> float:
+def duration(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
     """Seconds; a Go duration text in files."""
     return _option("duration", default, more)  # type: ignore[no-any-return]
 
 
-def texts(default: tuple[str, ...] = (), **more: Unpack[Declared]) -> tuple[str, ...]:
+def texts(default: tuple[str, ...] = (), **more: Unpack[FieldOptions]) -> tuple[str, ...]:
     """A list of strings."""
     return _option("texts", default, more)  # type: ignore[no-any-return]
 
 
-def text_map(**more: Unpack[Declared]) -> Mapping[str, str]:
+def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
     """A map of strings."""
     return _option("text_map", EMPTY, more)  # type: ignore[no-any-return]
 
 
-def duration_map(**more: Unpack[Declared]) -> Mapping[str, float]:
+def duration_map(**more: Unpack[FieldOptions]) -> Mapping[str, float]:
     """A map of durations, seconds."""
     return _option("duration_map", EMPTY, more)  # type: ignore[no-any-return]
 
 
-def blocks(**more: Unpack[Declared]) -> tuple[Raw, ...]:
+def blocks(**more: Unpack[FieldOptions]) -> tuple[Raw, ...]:
     """A list of blocks that another package interprets (watches)."""
     return _option("blocks", (), more)  # type: ignore[no-any-return]
 
 
-def definitions(form: type[T], **more: Unpack[Declared]) -> tuple[T, ...]:
+def definitions(form: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
     """A list of blocks that are read as `form`."""
     declared: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
     return declared
 
 
-def block(**more: Unpack[Declared]) -> Raw:
+def block(**more: Unpack[FieldOptions]) -> Raw:
     """A block that another package interprets."""
     return _option("block", EMPTY, more)  # type: ignore[no-any-return]
 
@@ -100,6 +100,6 @@ def derived(default: Any) -> Any:
     return _option("derived", default, {})
 
 
-def section(default: Any, **more: Unpack[Declared]) -> Any:
+def section(default: Any, **more: Unpack[FieldOptions]) -> Any:
     """A block with keys of its own."""
     return _option("section", default, more)

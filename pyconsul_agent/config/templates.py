@@ -40,7 +40,7 @@ class Refused(Exception):
     """A template that cannot be used; the text says why, in Go's words where it has them."""
 
 
-class Found:
+class Candidate:
     """An address that a template may choose."""
 
     def __init__(self, given: InterfaceAddress) -> None:
@@ -75,14 +75,14 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
         ) from None
 
 
-def _by_interface(addresses: Sequence[InterfaceAddress]) -> list[Found]:
+def _by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate]:
     """The addresses, those of one interface together."""
     names = [address.interface for address in addresses]
-    return [Found(address) for address in sorted(addresses, key=lambda each: names.index(each.interface))]
+    return [Candidate(address) for address in sorted(addresses, key=lambda each: names.index(each.interface))]
 
 
-def _evaluate(expression: str, addresses: list[Found]) -> str:
-    value: list[Found] | str | None = None
+def _evaluate(expression: str, addresses: list[Candidate]) -> str:
+    value: list[Candidate] | str | None = None
     for name, *arguments in _pipeline(expression):
         if name not in _SOURCES and name not in _STEPS:
             raise Refused(f"function {quote(name)} not defined")
@@ -121,28 +121,28 @@ def _pipeline(expression: str) -> list[list[str]]:
 # --- sources -------------------------------------------------------------------------------------------------------
 
 
-def _first(found: list[Found]) -> list[Found]:
+def _first(found: list[Candidate]) -> list[Candidate]:
     return found[:1]
 
 
-def _usual(found: list[Found]) -> list[Found]:
+def _usual(found: list[Candidate]) -> list[Candidate]:
     """In the order in which go-sockaddr prefers them."""
     return _sort(found, "default,type,size")
 
 
-def _private(addresses: list[Found]) -> list[Found]:
+def _private(addresses: list[Candidate]) -> list[Candidate]:
     return _usual([each for each in addresses if each.forwardable and each.is_in(NETWORKS["6890"])])
 
 
-def _public(addresses: list[Found]) -> list[Found]:
+def _public(addresses: list[Candidate]) -> list[Candidate]:
     return _usual([each for each in addresses if each.forwardable and not each.is_in(NETWORKS["6890"])])
 
 
-def _on_interface(addresses: list[Found], name: str) -> list[Found]:
+def _on_interface(addresses: list[Candidate], name: str) -> list[Candidate]:
     return _sort([each for each in addresses if each.forwardable and each.given.interface == name], "type,size")
 
 
-_SOURCES: dict[str, Callable[..., list[Found]]] = {
+_SOURCES: dict[str, Callable[..., list[Candidate]]] = {
     "GetPrivateIP": lambda addresses: _first(_private(addresses)),
     "GetPrivateIPs": _private,
     "GetPublicIP": lambda addresses: _first(_public(addresses)),
@@ -159,7 +159,7 @@ _SOURCES: dict[str, Callable[..., list[Found]]] = {
 # --- steps ---------------------------------------------------------------------------------------------------------
 
 
-def _matches(each: Found, selector: str, pattern: str) -> bool:
+def _matches(each: Candidate, selector: str, pattern: str) -> bool:
     selector = selector.lower()
     if selector in ("name", "address"):
         text = each.given.interface if selector == "name" else each.given.ip
@@ -181,7 +181,7 @@ def _matches(each: Found, selector: str, pattern: str) -> bool:
     raise Refused(f"unsupported selector {quote(selector)} {quote(pattern)}")
 
 
-def _has_flag(each: Found, flag: str) -> bool:
+def _has_flag(each: Candidate, flag: str) -> bool:
     flags = {
         "up": True,
         "loopback": each.given.is_loopback,
@@ -201,15 +201,15 @@ def _holds_match(pattern: str, text: str) -> bool:
         raise Refused(f"bad pattern {quote(pattern)}: {error}") from None
 
 
-def _include(addresses: list[Found], selector: str, pattern: str) -> list[Found]:
+def _include(addresses: list[Candidate], selector: str, pattern: str) -> list[Candidate]:
     return [each for each in addresses if _matches(each, selector, pattern)]
 
 
-def _exclude(addresses: list[Found], selector: str, pattern: str) -> list[Found]:
+def _exclude(addresses: list[Candidate], selector: str, pattern: str) -> list[Candidate]:
     return [each for each in addresses if not _matches(each, selector, pattern)]
 
 
-_ORDERS: dict[str, Callable[[Found], tuple[object, ...]]] = {
+_ORDERS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
     "name": lambda each: (each.given.interface,),
     "address": lambda each: (each.ip.version, int(each.ip.ip)),
     "default": lambda each: (not each.given.is_default_route,),
@@ -221,7 +221,7 @@ _ORDERS: dict[str, Callable[[Found], tuple[object, ...]]] = {
 """What `sort` goes by. The largest network has the smallest `size`."""
 
 
-def _sort(addresses: list[Found], selectors: str) -> list[Found]:
+def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
     result = list(addresses)
     for selector in reversed(selectors.split(",")):
         name = selector.strip().lstrip("+-").lower()
@@ -231,31 +231,31 @@ def _sort(addresses: list[Found], selectors: str) -> list[Found]:
     return result
 
 
-def _unique(addresses: list[Found], name: str) -> list[Found]:
+def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
     """The first address of each name or IP."""
     return list({_text(each, name): each for each in reversed(addresses)}.values())[::-1]
 
 
-def _text(each: Found, name: str) -> str:
+def _text(each: Candidate, name: str) -> str:
     texts = {"address": each.given.ip, "name": each.given.interface}
     if name not in texts:
         raise Refused(f"unsupported attribute name {quote(name)}")
     return texts[name]
 
 
-def _attribute(addresses: list[Found], name: str) -> str:
+def _attribute(addresses: list[Candidate], name: str) -> str:
     return _join(addresses[:1], name, "")
 
 
-def _join(addresses: list[Found], name: str, separator: str) -> str:
+def _join(addresses: list[Candidate], name: str, separator: str) -> str:
     return separator.join(_text(each, name) for each in addresses)
 
 
-def _limit(addresses: list[Found], count: str) -> list[Found]:
+def _limit(addresses: list[Candidate], count: str) -> list[Candidate]:
     return addresses[: _number(count)]
 
 
-def _offset(addresses: list[Found], count: str) -> list[Found]:
+def _offset(addresses: list[Candidate], count: str) -> list[Candidate]:
     if abs(_number(count)) > len(addresses):
         raise Refused(f"offset ({count}) exceeds the number of interfaces ({len(addresses)})")
     return addresses[_number(count) :]
@@ -267,24 +267,24 @@ def _number(text: str) -> int:
     return int(text)
 
 
-def _math(addresses: list[Found], what: str, change: str) -> list[Found]:
+def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]:
     """Other addresses beside those: so far from each, or so far into its network."""
     if what not in ("address", "network"):
         raise Refused(f"unsupported math operation: {quote(what)}")
     steps = _number(change)
     try:
-        return [Found(replace(each.given, ip=str(_base(each, what, steps) + steps))) for each in addresses]
+        return [Candidate(replace(each.given, ip=str(_base(each, what, steps) + steps))) for each in addresses]
     except ValueError:
         raise Refused(f"there is no address {change} from there") from None
 
 
-def _base(each: Found, what: str, steps: int) -> IPv4Address | IPv6Address:
+def _base(each: Candidate, what: str, steps: int) -> IPv4Address | IPv6Address:
     """From where `math` counts: backwards from the end of a network."""
     network = each.ip.network
     return each.ip.ip if what == "address" else network[0] if steps >= 0 else network[-1] + 1
 
 
-_STEPS: dict[str, Callable[..., list[Found] | str]] = {
+_STEPS: dict[str, Callable[..., list[Candidate] | str]] = {
     "include": _include,
     "exclude": _exclude,
     "sort": _sort,

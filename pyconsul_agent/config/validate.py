@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.choices import check_choices
-from pyconsul_agent.config.definitions import doubts, problems
+from pyconsul_agent.config.definitions import problems, startup_warnings
 from pyconsul_agent.config.options import Options, Performance, Resolved
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.config.tls import settled
@@ -71,7 +71,7 @@ def start_warnings(options: Options) -> list[str]:
     if options.bootstrap_expect > 0:
         warnings.append(f"bootstrap_expect > 0: expecting {options.bootstrap_expect} servers")
     scripts = options.enable_script_checks or options.enable_local_script_checks
-    return [*warnings, *doubts(options.services, options.checks, scripts=scripts)]
+    return [*warnings, *startup_warnings(options.services, options.checks, scripts=scripts)]
 
 
 def _warn(options: Options, text: str) -> Options:

@@ -49,7 +49,7 @@ def _blocking(
     return call
 
 
-class _Told(Generic[T]):
+class _Forwarded(Generic[T]):
     """An attribute of the twin."""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -69,9 +69,9 @@ class Service(_Of[services.Service]):
     until = _blocking(services.Service.until)
     deregister = _blocking(services.Service.deregister)
 
-    name = _Told[str]()
-    id = _Told[str]()
-    node = _Told[str]()
+    name = _Forwarded[str]()
+    id = _Forwarded[str]()
+    node = _Forwarded[str]()
 
 
 class Agent(_Of[agent.Agent]):
@@ -110,18 +110,18 @@ class Agent(_Of[agent.Agent]):
     ) -> None:
         at_once(self.awaited.__aexit__(kind, error, trace))
 
-    name = _Told[str]()
-    url = _Told[str]()
-    http = _Told[Address]()
-    dns = _Told[Address]()
-    token = _Told[str]()
-    env = _Told[dict[str, str]]()
-    log = _Told[list[str]]()
-    requests = _Told[list[RecordedRequest]]()
-    seed = _Told[int]()
-    faults = _Told[list[str]]()
-    is_running = _Told[bool]()
-    is_leader = _Told[bool]()
+    name = _Forwarded[str]()
+    url = _Forwarded[str]()
+    http = _Forwarded[Address]()
+    dns = _Forwarded[Address]()
+    token = _Forwarded[str]()
+    env = _Forwarded[dict[str, str]]()
+    log = _Forwarded[list[str]]()
+    requests = _Forwarded[list[RecordedRequest]]()
+    seed = _Forwarded[int]()
+    faults = _Forwarded[list[str]]()
+    is_running = _Forwarded[bool]()
+    is_leader = _Forwarded[bool]()
 
     start = _blocking(agent.Agent.start)
     stop = _blocking(agent.Agent.stop)
@@ -183,7 +183,7 @@ class Cluster(_Of[cluster.Cluster]):
     stop = _blocking(cluster.Cluster.stop)
     advance = _blocking(cluster.Cluster.advance)
     heal = _blocking(cluster.Cluster.heal)
-    seed = _Told[int]()
+    seed = _Forwarded[int]()
 
     def partition(self, *agents: Agent) -> None:
         """Cut these off from the other agents. See `pyconsul_agent.Cluster.partition`."""

@@ -7,7 +7,7 @@ RESERVED_PART = 8
 FEW = 4
 
 
-class Shares:
+class PeerQuotas:
     """Counts places by address. Whatever `each_max` says (0 is no limit), no address can take all."""
 
     __slots__ = ("_held", "each_max", "total", "total_max")

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent.env.base import V4_IN_V6, Address, Datagrams, Listener, as_ipv4
 from pyconsul_agent.env.descriptors import TO_ACCEPT, TO_BEGIN, check_room, has_plenty, has_room
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
-from pyconsul_agent.env.real_udp_server import RealQuestions
+from pyconsul_agent.env.real_udp_server import RealUDPServer
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import DialError, NetError
 from pyconsul_agent.hostport import endpoint
@@ -292,7 +292,7 @@ class RealNet:
         port: int,
     ) -> Datagrams:
         sock = bind_socket(socket.SOCK_DGRAM, "udp", host, port)
-        return RealQuestions(asyncio.get_running_loop(), sock, quick, receive)
+        return RealUDPServer(asyncio.get_running_loop(), sock, quick, receive)
 
     async def listen_unix(
         self, factory: Factory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)

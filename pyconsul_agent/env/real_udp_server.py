@@ -34,7 +34,7 @@ ANCILLARY_BYTES = 256
 Receive = Callable[[bytes, Address, Callable[[bytes], None]], None]
 
 
-class RealQuestions:
+class RealUDPServer:
     """`env.base.Datagrams`, made by `Net.questions`."""
 
     def __init__(

@@ -16,7 +16,7 @@ KEPT_S = 5.0
 ENTRIES_MAX = 1024
 
 
-class Recent(Generic[KeyT, ValueT]):
+class ShortLivedCache(Generic[KeyT, ValueT]):
     """A cache that is bounded by time and by size. Its newest entry is kept whatever its size."""
 
     def __init__(self, size_max: int) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 VARIABLE = "NOTIFY_SOCKET"
 
 
-class Notices:
+class SystemdNotifier:
     """Never fails and never waits: a manager that does not listen must not stop an agent."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:

@@ -67,7 +67,7 @@ class TLSSettings(Record, kw_only=True):
     use_auto_cert: bool = False
 
 
-class Material(Record):
+class TLSMaterial(Record):
     """The content of the files, and how it is to be used."""
 
     settings: TLSSettings
@@ -121,7 +121,7 @@ class Material(Record):
             context.load_verify_locations(cadata=b"".join(self.authorities))
 
 
-class Issued(Record):
+class IssuedCertificate(Record):
     """A certificate that servers have handed out to this agent, and whom they tell it to trust (`auto_encrypt`)."""
 
     chain: list[bytes]
@@ -134,15 +134,15 @@ class Issued(Record):
     lifetime_s: float = 0.0
     """Of a certificate of enrollment, whose dates do not tell it."""
 
-    def shown_by(self, material: Material) -> Material:
+    def shown_by(self, material: TLSMaterial) -> TLSMaterial:
         """`material` with this certificate."""
-        return Material(material.settings, material.authorities or self.authorities, self.chain, self.key)
+        return TLSMaterial(material.settings, material.authorities or self.authorities, self.chain, self.key)
 
 
 class CheckTLS:
     """How checks call those whom they check: as anybody does, or as this agent (`enable_agent_tls_for_checks`)."""
 
-    def __init__(self, material: Material | None = None, name: str = "") -> None:
+    def __init__(self, material: TLSMaterial | None = None, name: str = "") -> None:
         """With `material` that agent's authorities and certificate; `name` is expected instead of the host called."""
         self._material = material
         self._name = name
@@ -166,8 +166,8 @@ class Contexts(Record):
     """What is in use at one time. A listener without a context has no certificate."""
 
     rpc_settings: TLSSettings = TLSSettings()
-    rpc_material: Material = field(default_factory=lambda: Material(TLSSettings()))
-    https_material: Material = field(default_factory=lambda: Material(TLSSettings()))
+    rpc_material: TLSMaterial = field(default_factory=lambda: TLSMaterial(TLSSettings()))
+    https_material: TLSMaterial = field(default_factory=lambda: TLSMaterial(TLSSettings()))
     rpc: ssl.SSLContext | None = None
     """Behind byte 3 of the server port."""
     rpc_anonymous: ssl.SSLContext | None = None
@@ -202,7 +202,7 @@ class AgentTLS:
         """The same for HTTPS."""
         self._domain = domain.strip(".")
         self._roots: Callable[[], list[str]] = list
-        self._admitting: tuple[Material, ssl.SSLContext | None] | None = None
+        self._admitting: tuple[TLSMaterial, ssl.SSLContext | None] | None = None
 
     def admit(self, roots: Callable[[], list[str]]) -> None:
         """Let the server port, and nothing else, also accept clients of these authorities (PEM), which may change.
@@ -234,7 +234,7 @@ def load_contexts(
     https: TLSSettings,
     check_name: str = "",
     *,
-    issued: Issued | None = None,
+    issued: IssuedCertificate | None = None,
     is_issued: bool = False,
     grpc: TLSSettings | None = None,
 ) -> Contexts:
@@ -247,7 +247,7 @@ def load_contexts(
     if issued is not None:
         trusted = [*for_rpc.authorities, *issued.authorities]
         rpc = replace(rpc, verify_server_hostname=rpc.verify_server_hostname or issued.verify_server_hostname)
-        for_rpc = Material(rpc, trusted, issued.chain, issued.key)
+        for_rpc = TLSMaterial(rpc, trusted, issued.chain, issued.key)
         if not for_https.chain:
             for_https = issued.shown_by(for_https)
     for settings, material in ((rpc, for_rpc), (https, for_https)):
@@ -276,7 +276,7 @@ def load_contexts(
     )
 
 
-def _grpc_context(material: Material, issued: Issued | None) -> ssl.SSLContext | None:
+def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ssl.SSLContext | None:
     if issued is not None and material.settings.use_auto_cert and not material.chain:
         material = issued.shown_by(material)
     return material.server(verify=material.settings.verify_incoming, alpn=("h2",))
@@ -313,8 +313,8 @@ def _paths(files: Files, settings: TLSSettings) -> list[str]:
     return given + (_files_below(files, settings.ca_path) if files.is_dir(settings.ca_path) else [])
 
 
-def _material(files: Files, settings: TLSSettings) -> Material:
-    material = Material(settings, _authorities(files, settings), *_pair(files, settings))
+def _material(files: Files, settings: TLSSettings) -> TLSMaterial:
+    material = TLSMaterial(settings, _authorities(files, settings), *_pair(files, settings))
     try:
         return usable(material)
     except ValueError as error:
@@ -322,7 +322,7 @@ def _material(files: Files, settings: TLSSettings) -> Material:
         raise ConfigError(f"Failed to load cert/key pair: {error} ({where})") from None
 
 
-def usable(material: Material) -> Material:
+def usable(material: TLSMaterial) -> TLSMaterial:
     """`material`, if its key fits its certificate. Raises ValueError."""
     if material.chain:
         load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material.chain, material.key)

@@ -30,10 +30,10 @@ def own_entry_committed(s: State) -> bool:
 
 def valid(s: State, now: float) -> bool:
     """Whether a read may be answered: all that was acknowledged is known, and nobody else leads."""
-    return own_entry_committed(s) and unrivalled(s, now)
+    return own_entry_committed(s) and has_no_rival(s, now)
 
 
-def unrivalled(s: State, now: float) -> bool:
+def has_no_rival(s: State, now: float) -> bool:
     """Of a leader: whether nobody else can have been elected yet."""
     if s.lease_void or s.transfer is not None or s.stopped:
         return False

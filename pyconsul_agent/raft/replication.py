@@ -290,7 +290,7 @@ def _outranked(s: State, term: int, now: float) -> None:
 
     While nobody else can lead, the others elect us again as soon as we ask, and nobody else before they forget us.
     """
-    stands = lease.unrivalled(s, now)
+    stands = lease.has_no_rival(s, now)
     become_follower(s, now, term)
     if stands:
         s.trusted_contact, s.timer_at = None, now

@@ -267,7 +267,7 @@ class State(MutableRecord):
     answers: list[Answer] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
-    """Cache of `lease.unrivalled`: a term, a configuration, and a time until which the lease holds for these two."""
+    """Cache of `lease.has_no_rival`: a term, a configuration, and a time until which the lease holds for these two."""
     _voting: tuple[Configuration, list[Server]] | None = None
     """Cache of `voting`; valid while its configuration is the very object `latest`."""
 

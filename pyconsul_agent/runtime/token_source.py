@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 from pyconsul_agent.acl.policies import Authorizers, PolicyText, policies_of
 from pyconsul_agent.acl.resolved import Links, ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
-from pyconsul_agent.acl.token_cache import Remembered
+from pyconsul_agent.acl.token_cache import RowCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import Forbidden
@@ -36,7 +36,7 @@ class Call(Protocol):
     async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
 
 
-class Copies(Protocol):
+class ReplicatedACLs(Protocol):
     """The policies and roles that replication has brought to a server."""
 
     def role(self, role_id: str) -> ACLRole | None: ...
@@ -58,7 +58,7 @@ class TokenSource:
         *,
         datacenter: str,
         asks: str,
-        copies: Copies | None = None,
+        copies: ReplicatedACLs | None = None,
     ) -> None:
         """Rights are those in `datacenter`; `asks` is the datacenter whose servers are asked for all but `copies`."""
         self._call = call
@@ -67,8 +67,8 @@ class TokenSource:
         self._datacenter = datacenter
         self._asks = asks
         self._copies = copies
-        self._policies: Remembered[ACLPolicy] = Remembered(settings.policy_ttl_s)
-        self._roles: Remembered[ACLRole] = Remembered(settings.role_ttl_s)
+        self._policies: RowCache[ACLPolicy] = RowCache(settings.policy_ttl_s)
+        self._roles: RowCache[ACLRole] = RowCache(settings.role_ttl_s)
 
     async def look_up(self, secret: str) -> ResolvedToken | None:
         """None if there is no such token. Raises ConsulError when that cannot be known."""
@@ -122,7 +122,7 @@ class TokenSource:
         return Links(roles, await self._rows(self._policies, wanted, ask_policies))
 
     async def _rows(
-        self, known: Remembered[RowT], ids: Iterable[str], ask: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]]
+        self, known: RowCache[RowT], ids: Iterable[str], ask: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]]
     ) -> dict[str, RowT]:
         """From the cache, else asked for. One that is not in the answer is deleted, or has not reached that server."""
         now, wanted = self._clock.monotonic(), dict.fromkeys(ids)

@@ -21,13 +21,13 @@ from pyconsul_agent.acl.authorizer import authorizer
 from pyconsul_agent.acl.policies import Authorizers, expires_ns
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken, effective_secret
 from pyconsul_agent.acl.settings import ACLSettings
-from pyconsul_agent.acl.token_cache import Remembered
+from pyconsul_agent.acl.token_cache import RowCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, Forbidden, PermissionDenied, TokenNotFound, UnknownToken
-from pyconsul_agent.telemetry.log_limits import SparingLog
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 ACLS_OFF_S = 120.0
 """So long nothing is asked after a server has said that its ACLs are off."""
@@ -66,11 +66,11 @@ class RemoteTokens:
         self._down = ResolvedToken(rights, down_policy=policy, alias="primary-dc-down")
         self._clock = clock
         self._log = log
-        self._sparing = SparingLog(clock.monotonic)
+        self._throttled = ThrottledLog(clock.monotonic)
         self._opens_with_servers = opens_with_servers
         # A token is kept with its policies and roles, so no longer than any of the three may be.
         self._linked_ttl_s = min(settings.token_ttl_s, settings.policy_ttl_s, settings.role_ttl_s)
-        self._known: Remembered[ResolvedToken] = Remembered(settings.token_ttl_s)
+        self._known: RowCache[ResolvedToken] = RowCache(settings.token_ttl_s)
         self._asking: dict[str, tuple[asyncio.Future[Outcome], float]] = {}
         """With the time at which the question was sent."""
         self._tasks = TaskOwner(log)
@@ -158,7 +158,7 @@ class RemoteTokens:
             self._off_until = self._clock.monotonic() + ACLS_OFF_S
             return UNRESTRICTED
         text = "cannot resolve a token, the down policy counts"
-        self._sparing.say(self._log.error, text, policy=self._down_policy, error=str(error))
+        self._throttled.say(self._log.error, text, policy=self._down_policy, error=str(error))
         known = self._known.get(secret)
         if known is None or self._down_policy not in KEEPING:
             return self._down

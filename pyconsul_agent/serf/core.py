@@ -19,8 +19,8 @@ from pyconsul_agent.serf.conflict import NameConflicts
 from pyconsul_agent.serf.coordinate import CoordinateClient, CoordinateError
 from pyconsul_agent.serf.effects import SerfEffect
 from pyconsul_agent.serf.events import UserEvents
-from pyconsul_agent.serf.intents import IntentDesk, SerfState
-from pyconsul_agent.serf.queries import CONFLICT_QUERY, QueryDesk
+from pyconsul_agent.serf.intents import IntentHandler, SerfState
+from pyconsul_agent.serf.queries import CONFLICT_QUERY, QueryHandler
 from pyconsul_agent.serf.reconnect import Reconnector
 from pyconsul_agent.serf.rounds import Rounds
 from pyconsul_agent.serf.snapshot import SnapshotRecorder, known_addresses
@@ -96,10 +96,10 @@ class Serf:
         self._effects: list[SerfEffect] = []
         emit = self._effects.append
         self._events = UserEvents(emit)
-        self._intents = IntentDesk(name, self._table, self._broadcasts, emit)
+        self._intents = IntentHandler(name, self._table, self._broadcasts, emit)
         ask_owner = self._ask_owner if config.resolve_name_conflicts else None
         self._names = NameConflicts(name, ask_owner, emit)
-        self._queries = QueryDesk(name, self._table, rng, self._names.told)
+        self._queries = QueryHandler(name, self._table, rng, self._names.told)
         self._queries.answers_key_queries = config.answers_key_queries
         self._coalescer = Coalescer(
             config.coalesce_period_s,
@@ -199,7 +199,7 @@ class Serf:
             case NotifyLeave(node):
                 if not self._table.gone(node, now):
                     self._log(LogLevel.WARN, "Bad state when leave", node=node.name)
-                self._intents.stop_waiting_for_nobody()
+                self._intents.drop_unsendable()
             case NotifyUpdate(node):
                 self._table.updated(node)
             case NotifyConflict(existing, other):

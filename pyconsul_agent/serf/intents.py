@@ -24,7 +24,7 @@ class SerfState(enum.Enum):
     LEFT = "left"
 
 
-class IntentDesk:
+class IntentHandler:
     """Intents of one node, its own and those of others."""
 
     def __init__(
@@ -100,13 +100,13 @@ class IntentDesk:
         take it for leaving for ever, since in push/pulls a leaving member looks like one that stays. It goes to the
         member itself: as nobody passes on what is no news to it, gossip alone may miss that one time and again.
         """
-        for message in self._table.leavers():
+        for message in self._table.leave_intents():
             data = encode(message)
             self._broadcasts.intents.queue(data)
             member = self._table.records[message.node].member
             self._emit(SendUser((member.address, member.port), data))
 
-    def stop_waiting_for_nobody(self) -> None:
+    def drop_unsendable(self) -> None:
         """What is still to be sent has nobody to go to: two that leave at once need not wait out their time."""
         if self._broadcasts.is_awaited and not self._is_anybody(MemberStatus.ALIVE, MemberStatus.LEAVING):
             for effect in self._broadcasts.give_up():

@@ -52,7 +52,7 @@ def carry_out(name: str, payload: bytes, keyring: Keyring | None) -> tuple[KeyRe
         return KeyResponse(message=str(error)), keyring
 
 
-def fitting(response: KeyResponse, bytes_max: int) -> bytes:
+def encode_truncated(response: KeyResponse, bytes_max: int) -> bytes:
     """The encoded answer; a list of keys is cut, and says so, until it fits."""
     data = encode(response)
     keys = response.keys or ()

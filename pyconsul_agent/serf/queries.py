@@ -101,7 +101,7 @@ class OpenQuery(Record):
     deadline: float
 
 
-class QueryBook:
+class QueryBuffer:
     """Queries seen, and those that still may be answered by the application."""
 
     def __init__(self) -> None:
@@ -141,7 +141,7 @@ class QueryBook:
         return item.query if item is not None and now < item.deadline else None
 
 
-class _Asked(MutableRecord):
+class _OwnQuery(MutableRecord):
     """A query of our own. `seen`: (node, was it an ack)."""
 
     ltime: int
@@ -149,7 +149,7 @@ class _Asked(MutableRecord):
     seen: set[tuple[str, bool]] = field(default_factory=set)
 
 
-class QueryDesk:
+class QueryHandler:
     """Receives queries, answers those it knows, hands up the others, forwards answers of others. Emits effects."""
 
     def __init__(self, name: str, table: MemberTable, rng: random.Random, emit: Callable[[SerfEffect], None]) -> None:
@@ -157,8 +157,8 @@ class QueryDesk:
         self._table = table
         self._rng = rng
         self._emit = emit
-        self._book = QueryBook()
-        self._asked: dict[int, _Asked] = {}
+        self._book = QueryBuffer()
+        self._asked: dict[int, _OwnQuery] = {}
         self.keyring: Keyring | None = None
         """What the key queries work on."""
         self.answers_key_queries = True
@@ -230,7 +230,7 @@ class QueryDesk:
         overhead = (
             len(encode(QueryResponse(ltime=query.ltime, id=query.id, from_=self._name, payload=bytes(256)))) - 256
         )
-        self._answer(query, keys.fitting(response, QUERY_RESPONSE_BYTES_MAX - overhead))
+        self._answer(query, keys.encode_truncated(response, QUERY_RESPONSE_BYTES_MAX - overhead))
 
     # --- asking -------------------------------------------------------------------------------------------------
 
@@ -265,7 +265,7 @@ class QueryDesk:
         data = encode(query)
         if len(data) > QUERY_BYTES_MAX:
             raise ValueError(f"query exceeds limit of {QUERY_BYTES_MAX} bytes")
-        self._asked[query.id] = _Asked(query.ltime, now + timeout_s)
+        self._asked[query.id] = _OwnQuery(query.ltime, now + timeout_s)
         return query, data
 
     def answered(self, response: QueryResponse) -> None:

@@ -13,7 +13,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
-from pyconsul_agent.wire.known_servers import KnownServer, Memory
+from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 SERVERS_MAX = 64
 """More are not remembered; the one met longest ago goes."""
@@ -36,7 +36,7 @@ class Round(Record):
 class Search:
     """Plans the rounds of one agent's search in its LAN pool. A client that has a server looks for no other."""
 
-    def __init__(self, own_id: str, datacenter: str, memory: Memory, now: float, *, is_server: bool) -> None:
+    def __init__(self, own_id: str, datacenter: str, memory: KnownServers, now: float, *, is_server: bool) -> None:
         self._own_id = own_id
         self._datacenter = datacenter
         self._is_server = is_server
@@ -46,9 +46,9 @@ class Search:
         self._pause_s = PAUSE_MIN_S
 
     @property
-    def memory(self) -> Memory:
+    def memory(self) -> KnownServers:
         """To be kept for the next start."""
-        return Memory(tuple(self._servers.values()), self._left)
+        return KnownServers(tuple(self._servers.values()), self._left)
 
     def leave(self, *, returns: bool) -> None:
         """This agent leaves on purpose; unless it `returns`, its next start looks for nobody."""

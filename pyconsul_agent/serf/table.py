@@ -202,7 +202,7 @@ class MemberTable(MutableRecord):
             self._prune(record, now)
         return LeaveOutcome.REBROADCAST
 
-    def leavers(self) -> list[LeaveIntent]:
+    def leave_intents(self) -> list[LeaveIntent]:
         """The leave of each other member that is leaving now, as it was believed here."""
         return [
             LeaveIntent(ltime=record.status_ltime, node=name)

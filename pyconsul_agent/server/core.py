@@ -22,7 +22,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.gossip_pools import make_pools
-from pyconsul_agent.server.history.lifecycle import Keeper
+from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.methods import HISTORY_HEAD
@@ -42,7 +42,7 @@ class Core(Record):
     store: Store
     machine: StateMachine
     raft: RaftNode
-    history: Keeper
+    history: JournalLifecycle
     dialer: ServerDialer
     pool: RPCPool
     lan: GossipPool
@@ -106,7 +106,7 @@ def make_core(
         store=store,
         machine=machine,
         raft=raft,
-        history=Keeper(config, env, machine, raft, ask, log.named("history")),
+        history=JournalLifecycle(config, env, machine, raft, ask, log.named("history")),
         dialer=dialer,
         pool=pool,
         lan=lan,

@@ -35,7 +35,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-class UnheldCalls:
+class FailFastCalls:
     """Reads that do not wait for a leader; those of DNS, whose clients give up within seconds."""
 
     def __init__(self, dispatcher: Dispatcher, service: MeteredDispatch) -> None:
@@ -69,7 +69,7 @@ class ServerDelegate(LanMember):
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
         self.writes = ServerWrites(core, dispatcher, service.limiter, tokens)
         self.rows = CatalogRows(core, dispatcher, service.limiter, tokens, self.reads)
-        self.unheld = UnheldCalls(dispatcher, service)
+        self.unheld = FailFastCalls(dispatcher, service)
         self._config = core.config
         self._store = core.store
         self._raft = core.raft

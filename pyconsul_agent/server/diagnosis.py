@@ -21,7 +21,7 @@ from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 REPORT_INTERVAL_S = 10.0
 
 
-class Facts(Record, kw_only=True):
+class DiagnosisInputs(Record, kw_only=True):
     """What a diagnosis is made of. `known`: every server of the datacenter that gossip knows, by raft ID."""
 
     own_id: str
@@ -41,10 +41,10 @@ class Facts(Record, kw_only=True):
     """Whether an election needs every server of the configuration, as after `peers.json`."""
 
 
-def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Facts:
+def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> DiagnosisInputs:
     """What raft and gossip know at this moment; `expect` and `remembered` as in Facts."""
     raft, config = core.raft, core.config
-    return Facts(
+    return DiagnosisInputs(
         own_id=config.node_id,
         leader=raft.leader_address,
         role=raft.role.value,
@@ -60,7 +60,7 @@ def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Facts:
     )
 
 
-def diagnose(facts: Facts, leaderless_s: float) -> Diagnosis:
+def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
     """The report; `leaderless_s` is how long there has been no leader."""
     configured = facts.configuration.servers or ()
     voters = [server for server in configured if server.suffrage == Suffrage.VOTER]
@@ -79,7 +79,7 @@ def diagnose(facts: Facts, leaderless_s: float) -> Diagnosis:
     )
 
 
-def _rows(facts: Facts, configured: Sequence[Server]) -> list[DiagnosedServer]:
+def _rows(facts: DiagnosisInputs, configured: Sequence[Server]) -> list[DiagnosedServer]:
     """Those of the raft configuration first, then others that only gossip knows."""
     rows = [_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
     present = {server.id for server in configured}
@@ -87,7 +87,7 @@ def _rows(facts: Facts, configured: Sequence[Server]) -> list[DiagnosedServer]:
     return rows + [_row(facts, id_, address_of(info), voter=False) for id_, info in others if id_ not in present]
 
 
-def _row(facts: Facts, server_id: str, address: str, voter: bool) -> DiagnosedServer:
+def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> DiagnosedServer:
     info = facts.known.get(server_id)
     refusal = facts.refusals.get(server_id)
     return DiagnosedServer(
@@ -111,7 +111,7 @@ def _refusal(refusal: Refusal) -> str:
     )
 
 
-def _reason(facts: Facts, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
+def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
     if not (facts.configuration.servers or ()):
         return _not_bootstrapped(facts)
     if facts.recovering and (awaited := _awaited_survivors(facts, rows)):
@@ -137,12 +137,12 @@ def _reason(facts: Facts, voters: Sequence[Server], rows: Sequence[DiagnosedServ
     return "a quorum of voters can be reached: an election is due"
 
 
-def _awaited_survivors(facts: Facts, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:
+def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:
     named = {server.id for server in facts.configuration.servers or ()} - {facts.own_id}
     return [row for row in rows if row.id in named and _is_absent(row)]
 
 
-def _not_bootstrapped(facts: Facts) -> str:
+def _not_bootstrapped(facts: DiagnosisInputs) -> str:
     if not facts.expect:
         return (
             "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or others "
@@ -175,7 +175,11 @@ class LeaderWatch:
     """Says every 10 s without a leader why there is none; `diagnosis` tells the same at any time."""
 
     def __init__(
-        self, facts: Callable[[], Facts], clock: Clock, log: Log, divergence: Callable[[], tuple[str, ...]] = tuple
+        self,
+        facts: Callable[[], DiagnosisInputs],
+        clock: Clock,
+        log: Log,
+        divergence: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._divergence = divergence
         self._facts = facts

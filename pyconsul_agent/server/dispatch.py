@@ -34,7 +34,7 @@ from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import AsksPeer, decode_call
-from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, Guarding
+from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import PEERING_IMPORTED, Method, Where
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
@@ -79,7 +79,7 @@ class Dispatcher:
     clients turn to another server. `settled` is False while the state here is a restored one that may yet be taken
     back: not even stale reads see it (P4). It has no default: left out by mistake, it would let such reads through.
     `caught_up` is False while a server that has started still replays its log: stale reads go to the leader until then.
-    `abroad` says what a request becomes that goes to another datacenter; `off` has services that are switched off, and
+    `strip_local_token` prepares a request for another datacenter; `off` has services that are switched off, and
     what is said to those who call them. `admit_large` judges a caller before its large call is decoded.
     With `later_errors`, other agents get errors in the words of Consul 1.16.4.
     """
@@ -91,8 +91,8 @@ class Dispatcher:
         forwarder: Forwards,
         wait: LeaderWait,
         *,
-        guard: Guarding,
-        abroad: Callable[[Any], Any] = lambda request: request,
+        guard: EndpointGuard,
+        strip_local_token: Callable[[Any], Any] = lambda request: request,
         admit_large: AdmitLarge | None = None,
         off: Mapping[str, str] = NOTHING,
         datacenter: str,
@@ -109,7 +109,7 @@ class Dispatcher:
         self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
         """Methods whose default reads a leader answers by itself."""
         self._services = frozenset(name.rpartition(".")[0] for name in self._endpoints)
-        self._abroad = abroad
+        self._strip_local_token = strip_local_token
         self._admit_large = admit_large
         self._off = off
         self._consistency = consistency
@@ -184,7 +184,7 @@ class Dispatcher:
         except RPCError:
             datacenter = self._primary if method.where is Where.PRIMARY else datacenter or self._datacenter
             if datacenter != self._datacenter and method.where is not Where.LOCAL:
-                if self._abroad(WriteRequest(token=secret)).token == secret:
+                if self._strip_local_token(WriteRequest(token=secret)).token == secret:
                     return await self._forwarder.to_datacenter(datacenter, method.name, body)
             elif method.where in (Where.FORWARD, Where.PRIMARY) and not self._leadership.is_leader:
                 return await self._forwarder.to_leader(method.name, body)
@@ -281,7 +281,7 @@ class Dispatcher:
             request, body = replace(request, datacenter=self._primary), None
         datacenter = getattr(request, "datacenter", "")
         if method.where is not Where.LOCAL and datacenter and datacenter != self._datacenter:
-            leaving = self._abroad(request)
+            leaving = self._strip_local_token(request)
             body = _encoded(leaving, body if leaving is request else None)
             return _Remote(await self._forwarder.to_datacenter(datacenter, method.name, body))
         if method.where not in (Where.FORWARD, Where.PRIMARY):

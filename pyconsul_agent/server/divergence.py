@@ -15,7 +15,7 @@ from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
 from pyconsul_agent.version import STORED, Presented, of_release
 
 
-def risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
+def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
     """What may happen beside this server. Our own apply every command alike, whatever they present."""
     if server.is_ours:
         return []
@@ -40,7 +40,7 @@ def risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
 def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:
     """What has happened, then what may."""
     theirs = [each for each in servers if not each.is_ours]
-    ahead = sorted(line for each in theirs for line in risks(each, store, presented))
+    ahead = sorted(line for each in theirs for line in divergence_risks(each, store, presented))
     return (*dropped_data.findings(store), *_peer_upstreams(store), *(_splits(store) if theirs else ()), *ahead)
 
 

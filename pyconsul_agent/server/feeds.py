@@ -51,7 +51,7 @@ class TooManyFeeds(RPCError):
     """No more services can be followed."""
 
 
-class Told(Record):
+class PublishedEvent(Record):
     """One event that was told. `data` is encoded."""
 
     index: int
@@ -109,7 +109,7 @@ class Feed:
         """The name of all instances, as they spell it; None when there are several or none, or gateways."""
         self._looked_at = 0
         """The position in the store's changed nodes that the view has reached."""
-        self._told: deque[Told] = deque()
+        self._told: deque[PublishedEvent] = deque()
         self._bytes = 0
         self._base = 0
         """The index of the view before the first of `_told`."""
@@ -251,7 +251,7 @@ class Feed:
         return sees_instance(self.rights, instance) and (not self._connect or self.rights.service_read(self._name))
 
     def _tell(self, data: bytes) -> None:
-        self._told.append(Told(self.index, data))
+        self._told.append(PublishedEvent(self.index, data))
         self._bytes += len(data)
         self.end += 1
         while len(self._told) > 1 and (len(self._told) > EVENTS_MAX or self._bytes > self._share()):

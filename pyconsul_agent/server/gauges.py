@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.leader.server_health import Standing, failure_tolerance
+from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import kind_of
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -38,7 +38,7 @@ class ServerMeasures:
         raft: RaftFacts,
         store: Callable[[], Store],
         members: Callable[[], Iterable[Member]],
-        standings: Callable[[], Mapping[str, Standing]],
+        server_states: Callable[[], Mapping[str, ServerState]],
         sessions: Callable[[], int],
         *,
         datacenter: str,
@@ -48,7 +48,7 @@ class ServerMeasures:
         self._raft = raft
         self._store = store
         self._members = members
-        self._standings = standings
+        self._server_states = server_states
         self._sessions = sessions
         self._datacenter = datacenter
         self._committed = 0
@@ -85,11 +85,15 @@ class ServerMeasures:
         self._committed = raft.commit_index
         yield "raft.peers", len(raft.configuration()[0].servers), {}
         yield "server.isLeader", float(raft.is_leader), {}
-        standings = self._standings() if raft.is_leader else {}
-        had_judged, self._has_judged = self._has_judged, bool(standings)
-        if standings or had_judged:  # zeros once, or what a former leader saw would stay on show
-            yield "autopilot.healthy", float(bool(standings) and all(each.healthy for each in standings.values())), {}
-            yield "autopilot.failure_tolerance", failure_tolerance(standings.values()), {}
+        server_states = self._server_states() if raft.is_leader else {}
+        had_judged, self._has_judged = self._has_judged, bool(server_states)
+        if server_states or had_judged:  # zeros once, or what a former leader saw would stay on show
+            yield (
+                "autopilot.healthy",
+                float(bool(server_states) and all(each.healthy for each in server_states.values())),
+                {},
+            )
+            yield "autopilot.failure_tolerance", failure_tolerance(server_states.values()), {}
         if raft.is_leader:
             yield "session_ttl.active", self._sessions(), {}
 

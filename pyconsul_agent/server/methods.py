@@ -28,7 +28,7 @@ from pyconsul_agent.server.endpoints.operator import AutopilotOperator, RaftOper
 from pyconsul_agent.server.endpoints.peering import Peerings
 from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries
 from pyconsul_agent.server.endpoints.session import Sessions
-from pyconsul_agent.server.endpoints.shared import Near
+from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.status import Status
 from pyconsul_agent.server.endpoints.topology import Topology
 from pyconsul_agent.server.endpoints.txn import Txn
@@ -37,7 +37,7 @@ from pyconsul_agent.server.endpoints.virtual_ip import ManualIPs
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.leader.entry_replication import EntryReplication
 from pyconsul_agent.server.leader.federation import Federation
-from pyconsul_agent.server.leader.server_health import Standing
+from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import Endpoint, HTTPCall, Remote
 from pyconsul_agent.version import VersionGate
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
 
 
-class Offered(Record):
+class ServerMethods(Record):
     """The methods, and what has a life of its own while this server leads."""
 
     endpoints: list[Endpoint]
@@ -60,14 +60,14 @@ def offered(
     core: Core,
     consistency: Consistency,
     timers: SessionTimers,
-    standings: Callable[[], Mapping[str, Standing]],
+    server_states: Callable[[], Mapping[str, ServerState]],
     forwarder: Forwarder,
     remote: Remote,
     introduce: Callable[[str], Awaitable[None]],
     access: AccessControl,
     http: HTTPCall | None = None,
-) -> Offered:
-    """Build every endpoint. `standings` is how autopilot judges the servers, by id; `remote` makes calls of our own.
+) -> ServerMethods:
+    """Build every endpoint. `server_states` are autopilot's, by server id; `remote` makes calls of our own.
 
     `introduce` is for sessions of nodes that the leader has not registered yet.
     """
@@ -75,7 +75,7 @@ def offered(
         core.config, core.env, core.log, core.store, core.raft, core.datacenters,
     )  # fmt: skip
     own, now = config.datacenter, env.clock.monotonic
-    near, gate = Near(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
+    near, gate = DistanceSorter(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
     waits = Waits(config.query_default_s, config.query_max_s)
     blocking = Blocking(
         store, consistency, env.random, waits=waits, basis=access.basis, applied=lambda: raft.applied_index
@@ -104,13 +104,13 @@ def offered(
             names_permissions=config.presented.names_permissions,
         ),
         coordinates,
-        AutopilotOperator(store, raft, blocking, standings),
+        AutopilotOperator(store, raft, blocking, server_states),
         PreparedQueries(
             store, raft, blocking, near,
             datacenter=own, draw=env.random, uuid=env.uuid, others=datacenters.others, remote=remote,
             tokens=access.tokens, log=log, gate=gate,
         ),
-        RaftOperator(raft, raft, core.lan, standings, config.presented),
+        RaftOperator(raft, raft, core.lan, server_states, config.presented),
         UsageOperator(store, blocking, own, datacenters.others, remote),
         *_of_mesh(core, blocking, consistency, connect, gate, access),
         *access.families(blocking),
@@ -122,7 +122,7 @@ def offered(
     if (config.connect_enabled or config.connect_follows_state) and not config.is_primary:
         replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication, gate)
     endpoints = [endpoint for family in families for endpoint in family.endpoints()]
-    return Offered(endpoints, coordinates, federation, connect, replication)
+    return ServerMethods(endpoints, coordinates, federation, connect, replication)
 
 
 def _server_names(core: Core) -> dict[str, str]:

@@ -24,7 +24,7 @@ from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.control import Admit, access_control
-from pyconsul_agent.server.acl.http_client import Web
+from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
 from pyconsul_agent.server.config import ServerConfig
@@ -34,7 +34,7 @@ from pyconsul_agent.server.delegate import ServerDelegate
 from pyconsul_agent.server.departure import Departure
 from pyconsul_agent.server.diagnosis import LeaderWatch, facts_of
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.divergence import divergence, risks
+from pyconsul_agent.server.divergence import divergence, divergence_risks
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerMeasures
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
@@ -44,7 +44,7 @@ from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.pools import PoolWatcher
-from pyconsul_agent.server.protocols import Enrolling, HTTPCall, Remote
+from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
@@ -54,7 +54,7 @@ from pyconsul_agent.telemetry.instruments import Instruments
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
-MakeEnrolling = Callable[[Core, Remote, Callable[[], bool]], Enrolling]
+MakeEnrolling = Callable[[Core, Remote, Callable[[], bool]], ServerEnrollment]
 """Its last argument tells whether this server leads and is ready."""
 
 
@@ -73,7 +73,7 @@ class ServerNode(ServerDelegate):
         meters: Instruments | None = None,
         tls: AgentTLS | None = None,
         tokens: OwnTokens | None = None,
-        web: Web | None = None,
+        web: HTTPClient | None = None,
         http: HTTPCall | None = None,
         enrolling: MakeEnrolling | None = None,
     ) -> None:
@@ -96,7 +96,7 @@ class ServerNode(ServerDelegate):
 
         self._access = access = access_control(core, remote, web)
         methods = offered(
-            core, consistency, timers, lambda: autopilot.standings, forwarder, remote,
+            core, consistency, timers, lambda: autopilot.server_states, forwarder, remote,
             lambda name: self._leader.introduce(name), access, http,
         )  # fmt: skip
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
@@ -107,7 +107,7 @@ class ServerNode(ServerDelegate):
         )
         dispatcher: Dispatcher = Dispatcher(
             metered(methods.endpoints, core.meters.rpc, env.clock), consistency, forwarder, self._leader_wait,
-            guard=access.guard, abroad=access.abroad, admit_large=access.admit_large,
+            guard=access.guard, strip_local_token=access.strip_local_token, admit_large=access.admit_large,
             off={} if config.acl else {"ACL": ACLS_OFF},
             datacenter=config.datacenter, primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._leaving, settled=lambda: core.raft.settled, version=core.store.version,
@@ -123,14 +123,14 @@ class ServerNode(ServerDelegate):
         def diverging() -> tuple[str, ...]:
             return divergence(core.datacenters.servers_in(config.datacenter), core.store, config.presented)
 
-        self.observer = ServerObserver(core, lambda: autopilot.standings, diverging, self._enrolling)
+        self.observer = ServerObserver(core, lambda: autopilot.server_states, diverging, self._enrolling)
         super().__init__(
             core,
             dispatcher,
             MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
             self._make_snapshots(core, consistency, access.admit),
             ServerMeasures(
-                core.raft, lambda: core.store, core.lan.members, lambda: autopilot.standings, lambda: len(timers),
+                core.raft, lambda: core.store, core.lan.members, lambda: autopilot.server_states, lambda: len(timers),
                 datacenter=config.datacenter, journal=core.history.journal,
             ),
             LeaderWatch(
@@ -275,7 +275,7 @@ class ServerNode(ServerDelegate):
 
     def _server_moved(self, info: ServerInfo) -> None:
         """Gossip knows a (new) address of a server: old sessions to it are dropped, and raft need not wait."""
-        for risk in risks(info, self._core.store, self._config.presented):
+        for risk in divergence_risks(info, self._core.store, self._config.presented):
             self._log.warn("the states of servers may diverge", reason=risk)
         self._core.raft.reachable(info.id)
         self._core.pool.forget_other_addresses(ServerAddress(info.name, info.address, info.port, info.datacenter))

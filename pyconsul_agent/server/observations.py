@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.leader.server_health import Standing
-from pyconsul_agent.server.protocols import Enrolling
+from pyconsul_agent.server.leader.server_health import ServerState
+from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.state.table import fold
@@ -23,18 +23,18 @@ SCAN_INTERVAL_S = 10.0
 
 
 class ServerObserver:
-    """`standings` is autopilot's last judgment."""
+    """`server_states` is autopilot's last judgment."""
 
     def __init__(
         self,
         core: Core,
-        standings: Callable[[], Mapping[str, Standing]],
+        server_states: Callable[[], Mapping[str, ServerState]],
         divergence: Callable[[], tuple[str, ...]],
-        enrolling: Enrolling | None = None,
+        enrolling: ServerEnrollment | None = None,
     ) -> None:
         self._enrolling = enrolling
         self._core = core
-        self._standings = standings
+        self._server_states = server_states
         self._divergence = divergence
         self._scan_due = 0.0
         self._scanned_index = -1
@@ -51,7 +51,7 @@ class ServerObserver:
             leads=leads,
             judged=tuple(
                 JudgedServer(each.name or each.address, each.has_vote, each.silence, each.lag)
-                for each in (self._standings().values() if leads else ())
+                for each in (self._server_states().values() if leads else ())
             ),
             expected_servers=core.config.expect,
             divergence=self._diverging,

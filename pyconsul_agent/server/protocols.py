@@ -34,7 +34,7 @@ class Endpoint(Record):
     """Whether `run` is also told who asks (`ResolvedToken`): it must look something up before it can judge."""
 
 
-class Guarding(Protocol):
+class EndpointGuard(Protocol):
     """What stands between callers and endpoints."""
 
     def __call__(self, endpoint: Endpoint) -> Run:
@@ -134,7 +134,7 @@ class HTTPCall(Protocol):
         """Status and body. Raises NetError."""
 
 
-class Enrolling(Protocol):
+class ServerEnrollment(Protocol):
     """What enrollment adds to a server."""
 
     def endpoints(self) -> list[Endpoint]:

@@ -194,7 +194,7 @@ class SimInterfaces:
         ]
 
 
-class Surroundings(Protocol):
+class WorldView(Protocol):
     """A `world.World` as its processes see it."""
 
     loop: SimLoop
@@ -205,7 +205,7 @@ class Surroundings(Protocol):
 
 
 def make_env(
-    world: Surroundings, host: SimHost, *, rng: random.Random | None = None, environ: dict[str, str] | None = None
+    world: WorldView, host: SimHost, *, rng: random.Random | None = None, environ: dict[str, str] | None = None
 ) -> Env:
     """The world as the current owner sees it on `host`. Give each process its own: `SimProcess` does."""
     owner: Owner | None = OWNER.get()

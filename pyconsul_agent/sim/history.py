@@ -77,7 +77,7 @@ class Applied(Record):
     result: object
 
 
-class Truth(MutableRecord):
+class AppliedLog(MutableRecord):
     """The applied log: the order that everything else is judged by."""
 
     entries: dict[int, Applied] = field(default_factory=dict)

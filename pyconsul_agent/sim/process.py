@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.sim.env import Surroundings, make_env
+from pyconsul_agent.sim.env import WorldView, make_env
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.loop import discard_task
 from pyconsul_agent.sim.owner import OWNER, Owner, State
@@ -26,7 +26,7 @@ class SimProcess:
     """Runs `main(env)` on a host. Each start is a new life (`Owner`) with a new `Env`."""
 
     def __init__(
-        self, world: Surroundings, host: SimHost, main: Main, *, name: str, environ: dict[str, str] | None = None
+        self, world: WorldView, host: SimHost, main: Main, *, name: str, environ: dict[str, str] | None = None
     ) -> None:
         self.name = name
         self.host = host

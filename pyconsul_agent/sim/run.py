@@ -31,7 +31,7 @@ from pyconsul_agent.sim.checkers.same_sequence import SameSequence
 from pyconsul_agent.sim.cluster import Cluster, Node, Unmet
 from pyconsul_agent.sim.containers import IMAGE, ContainerNetwork
 from pyconsul_agent.sim.faults import CONTAINER_KINDS, KINDS, Fault, FaultDriver, FaultOptions, schedule
-from pyconsul_agent.sim.history import History, Truth, Violation
+from pyconsul_agent.sim.history import AppliedLog, History, Violation
 from pyconsul_agent.sim.loop import START_S, SimError
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.workload import SESSION_TTL_S, Workload, WorkloadOptions
@@ -76,7 +76,7 @@ PROFILES = {
 }
 
 
-class Drawn(MutableRecord):
+class RunPlan(MutableRecord):
     """Everything that the seed decided beforehand."""
 
     seed: int
@@ -112,7 +112,7 @@ class Outcome(MutableRecord):
     virtual_s: float
     real_s: float
     history: History
-    drawn: Drawn
+    drawn: RunPlan
 
     def line(self) -> str:
         """One line, or more for a failure."""
@@ -133,10 +133,10 @@ def processor_s() -> float:
     return time.process_time()
 
 
-def draw(seed: int, profile: Profile) -> Drawn:
+def draw(seed: int, profile: Profile) -> RunPlan:
     """The options of a seed. The plan of faults is drawn when the cluster is known."""
     rng = random.Random(f"{seed}/options")  # noqa: S311 - a simulation
-    return Drawn(
+    return RunPlan(
         seed=seed,
         profile=profile.name,
         servers=rng.choice(profile.servers),
@@ -187,7 +187,7 @@ def run_seed(
 class SeedRun:
     """The scenario of a seed."""
 
-    def __init__(self, world: World, drawn: Drawn, say: Callable[[str], None] | None) -> None:
+    def __init__(self, world: World, drawn: RunPlan, say: Callable[[str], None] | None) -> None:
         self.world = world
         self.drawn = drawn
         self._say = say
@@ -205,7 +205,7 @@ class SeedRun:
         self._leader_soon = LeaderSoon(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
         if drawn.tls:
             secure(self.cluster)
-        self.truth = Truth()
+        self.truth = AppliedLog()
         self.leaders = OneLeader()
         self.sequence = SameSequence()
         self.cluster.probes.elected.append(self._elected)

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
-from pyconsul_agent.sim.history import History, Operation, Truth
+from pyconsul_agent.sim.history import AppliedLog, History, Operation
 from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
 
 MODES = ("default", "consistent", "stale")
@@ -64,7 +64,13 @@ class Workload:
     """The workers and their history."""
 
     def __init__(
-        self, cluster: Cluster, truth: Truth, options: WorkloadOptions, rng: random.Random, *, ip: str = "10.0.0.101"
+        self,
+        cluster: Cluster,
+        truth: AppliedLog,
+        options: WorkloadOptions,
+        rng: random.Random,
+        *,
+        ip: str = "10.0.0.101",
     ) -> None:
         self.history = History()
         self._cluster = cluster

@@ -253,7 +253,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
         return
     if kind in (SERVICE_INTENTIONS, INGRESS_GATEWAY) and entry is None:
         return
-    concerned = _Concerned(tables, kind, name, entry)
+    concerned = _AffectedEntries(tables, kind, name, entry)
     overrides: Overrides = {entry_key(kind, name): entry}
     protocols, tops = {}, {}
     is_later = bool(enabled_at(tables, VIRTUAL_IPS))  # for the names in a refusal; all servers are later then
@@ -329,7 +329,7 @@ def _refuse_clash(tables: Tables, kind: str, name: str, other: str) -> None:
         )
 
 
-class _Concerned:
+class _AffectedEntries:
     """What a change of one entry may break: chains by folded name, ingress gateways, intentions."""
 
     def __init__(self, tables: Tables, kind: str, name: str, entry: ConfigEntry | None) -> None:

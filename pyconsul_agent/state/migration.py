@@ -25,7 +25,7 @@ RIGHTS = (
 )
 
 
-def obstacles(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
+def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
     """Each thing that stops working, with the names of the rows, or of the services in files, that it concerns."""
     tables = store.tables
     found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.of_records(store)}

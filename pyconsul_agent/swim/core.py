@@ -109,7 +109,7 @@ class Swim:
         self._last_ticket = 0
         self._lag_counted_at: float | None = None
         """When our own lag last raised the health score, which it does at most once per probe interval."""
-        self._complaints = _Complaints()
+        self._complaints = _LogThrottle()
         self._look_after_from = 0.0
         """The earliest time of the next `_look_after`. The two below limit `_remind` and `_ask_for_news` alike."""
         self._remind_from = 0.0
@@ -487,7 +487,7 @@ class Swim:
             self._effects.append(line)
 
 
-class _Complaints:
+class _LogThrottle:
     """A stranger's garbage must not fill the log: so many lines a second, then a count."""
 
     def __init__(self) -> None:

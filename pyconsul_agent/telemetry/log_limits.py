@@ -12,7 +12,7 @@ FORGET_S = 600.0
 SUBJECTS_MAX = 1024
 
 
-class SparingLog:
+class ThrottledLog:
     """Limits the lines about one kind of trouble: in a minute the first ten, then the 100th, the 1,000th and so on."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -41,14 +41,14 @@ class OnceLog:
         self._now = now
         self._write = write
         self._message = message
-        self._sparing = SparingLog(now)
+        self._throttled = ThrottledLog(now)
         self._seen_at = BoundedCache[tuple[str, ...], float](SUBJECTS_MAX)
 
     def say(self, subject: tuple[str, ...], **pairs: object) -> None:
         """Log it if the subject is new. It stays new while its line is dropped among too many others."""
         before, now = self._seen_at.pop(subject, None), self._now()
         is_known = before is not None and now - before < FORGET_S
-        if is_known or self._sparing.say(self._write, self._message, **pairs):
+        if is_known or self._throttled.say(self._write, self._message, **pairs):
             self._seen_at.put(subject, now)
 
 

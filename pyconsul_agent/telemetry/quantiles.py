@@ -36,7 +36,7 @@ class _Slice:
         self.zeros = 0
 
 
-class Recent:
+class SampleWindow:
     """The samples of one series."""
 
     __slots__ = ("_slices", "_ticks")

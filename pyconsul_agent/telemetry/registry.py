@@ -19,7 +19,7 @@ from operator import mul
 from typing import Any, Protocol
 
 from pyconsul_agent.record import MutableRecord, Record, field
-from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, Recent, Ticks
+from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, SampleWindow, Ticks
 
 INTERVAL_S = 10
 INTERVALS_KEPT = 6
@@ -86,7 +86,7 @@ class Series:
 
     __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "life_count", "life_total", "recent", "touched")
 
-    def __init__(self, kind: str, key: Key, emit: Emit | None, recent: Recent | None = None) -> None:
+    def __init__(self, kind: str, key: Key, emit: Emit | None, recent: SampleWindow | None = None) -> None:
         self.kind = kind
         self.key = key
         self._current = Aggregate()
@@ -314,7 +314,7 @@ class Registry:
             if len(rows) >= SERIES_MAX:
                 self.dropped += 1
                 return self._void
-            recent = Recent(self._ticks) if kind == "ms" and self.retention_s > 0 else None
+            recent = SampleWindow(self._ticks) if kind == "ms" and self.retention_s > 0 else None
             series = rows[key] = Series(kind, key, self._emit, recent)
         return series
 

@@ -67,7 +67,7 @@ def _one_line(text: str) -> str:
     return "".join("_" if c in ",|#\n\r" else c for c in text)
 
 
-class Outlet:
+class StatsdSink:
     """One sink at `host:port`. `put` is called from hot paths; `run` sends until cancelled."""
 
     def __init__(

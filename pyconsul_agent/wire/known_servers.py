@@ -24,7 +24,7 @@ class KnownServer(Record):
     address: str
 
 
-class Memory(Record):
+class KnownServers(Record):
     """What the file says. `left`: the agent left on purpose, and is not to return by itself."""
 
     servers: tuple[KnownServer, ...] = ()
@@ -36,7 +36,7 @@ def encode(servers: Iterable[KnownServer], *, left: bool) -> bytes:
     return json.dumps({"left": left, "servers": [asdict(server) for server in servers]}, indent=1).encode()
 
 
-def decode(data: bytes) -> Memory:
+def decode(data: bytes) -> KnownServers:
     """Raises DecodeError for anything else."""
     try:
         document = json.loads(data)
@@ -46,4 +46,4 @@ def decode(data: bytes) -> Memory:
         raise DecodeError(f"no list of known servers: {type(error).__name__}: {error}") from error
     if not isinstance(left, bool) or not all(isinstance(value, str) and value for row in rows for value in row):
         raise DecodeError("no list of known servers: a value of another type")
-    return Memory(tuple(KnownServer(*row) for row in rows), left)
+    return KnownServers(tuple(KnownServer(*row) for row in rows), left)

@@ -76,7 +76,7 @@ def member(title: str, kind: type, name: str) -> str:
     """The list item of a method, property or group of calls; empty for a field or constant."""
     found = inspect.getattr_static(kind, name)
     found = getattr(found, "__func__", found)
-    if type(found).__name__ == "_Told":  # a blocking class shows this attribute of its async twin
+    if type(found).__name__ == "_Forwarded":  # a blocking class shows this attribute of its async twin
         found = inspect.getattr_static(getattr(pyconsul_agent, kind.__name__), name, None)
         if found is None:
             return f"* `{name}`: As in [{kind.__name__}](#{kind.__name__.lower()}).\n"

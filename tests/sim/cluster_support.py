@@ -5,7 +5,7 @@ import json
 
 from pyconsul_agent.sim.checkers import leftovers
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster
-from pyconsul_agent.sim.history import Truth
+from pyconsul_agent.sim.history import AppliedLog
 from pyconsul_agent.sim.http_client import request
 from pyconsul_agent.sim.workload import Workload, WorkloadOptions
 from pyconsul_agent.sim.world import World
@@ -21,7 +21,7 @@ class Example:
         self.cluster = Cluster(world)
         self.cluster.add_example(**{**FAST, **flags})
         self.nodes = self.cluster.nodes
-        self.load = Workload(self.cluster, Truth(), WorkloadOptions(), world.draw("workload"))
+        self.load = Workload(self.cluster, AppliedLog(), WorkloadOptions(), world.draw("workload"))
 
     async def up(self):
         self.cluster.start()

@@ -15,7 +15,7 @@ from pyconsul_agent.app.enrollment import Enrollment
 from pyconsul_agent.env import issuing, tls
 from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.env.pem import certificates as der_of
-from pyconsul_agent.env.tls import AgentTLS, Issued, TLSSettings, load_contexts
+from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate, TLSSettings, load_contexts
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
@@ -172,7 +172,7 @@ async def remove(site, name, at=None):
 async def connect(site, server, trust, certificate, key, protocol=FirstByte.CONSUL):
     """The streams of a connection to a server port with this certificate."""
     authorities = der_of("".join(each.certificate for each in trust.authorities))
-    issued = Issued(der_of(certificate), key, authorities, True)
+    issued = IssuedCertificate(der_of(certificate), key, authorities, True)
     contexts = load_contexts(site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued=issued)
     dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
     return await dialer.open(protocol, server.ip, 8300)

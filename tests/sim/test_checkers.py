@@ -14,7 +14,7 @@ from pyconsul_agent.sim.checkers import (
 )
 from pyconsul_agent.sim.checkers.one_leader import OneLeader
 from pyconsul_agent.sim.checkers.same_sequence import SameSequence
-from pyconsul_agent.sim.history import History, Operation, Truth, Violation
+from pyconsul_agent.sim.history import AppliedLog, History, Operation, Violation
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
@@ -37,7 +37,7 @@ def session(index, op, identity):
 
 
 def truth(*applied):
-    found = Truth()
+    found = AppliedLog()
     for each, result in applied:
         found.add(each, result, float(each.index))
     return found

@@ -5,7 +5,7 @@ import asyncio
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.pem import certificates as der_of
-from pyconsul_agent.env.tls import Material, TLSSettings
+from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.runtime.enrollment.certificates import request_for
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -31,7 +31,7 @@ async def at_server_port(site, server, issued):
 
 async def at_https(site, node, issued):
     pair = der_of(issued["Certificate"]), issuing.key_pem(issued["Key"])
-    context = Material(TLSSettings(), der_of(issued["Authority"]), *pair).client(check_hostname=True)
+    context = TLSMaterial(TLSSettings(), der_of(issued["Authority"]), *pair).client(check_hostname=True)
     return await secure(await open_stream(site.env.net, node.ip, 8501, timeout_s=1), context, server_name="localhost")
 
 

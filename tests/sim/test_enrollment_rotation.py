@@ -67,8 +67,10 @@ def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
         server = await site.found()
         await rotate(site, "ca")
         for _ in range(50):
-            pinned, own = parse_join_token(await site.token()).authority, server.server._enrolling._holdings
-            assert certificates.is_vouched_for(server.agent._tls.now.rpc_certificate, own.trust.succession, [pinned])
+            pinned, own = parse_join_token(await site.token()).authority, server.server._enrolling._identity_store
+            assert certificates.is_signed_by_known_ca(
+                server.agent._tls.now.rpc_certificate, own.trust.succession, [pinned]
+            )
             await asyncio.sleep(0.03)
         assert any("stage=done" in line for line in site.log)
 
@@ -298,5 +300,5 @@ def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
     posing = replace(trust, authorities=(Authority(certificate=own, key=issuing.key_pem(key)),))
     (forged,) = der_of(certificates.sign(posing, "server", forged_key.public_key(), 9))
     known = [certificates.fingerprint_of(authority)]
-    assert certificates.is_vouched_for(der_of(own)[0], [authority.certificate], known)
-    assert not certificates.is_vouched_for(forged, [authority.certificate, own], known)
+    assert certificates.is_signed_by_known_ca(der_of(own)[0], [authority.certificate], known)
+    assert not certificates.is_signed_by_known_ca(forged, [authority.certificate, own], known)

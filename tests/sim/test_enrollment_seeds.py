@@ -35,9 +35,9 @@ def stolen_clients(monkeypatch):
     """Clients go on when they are told of their removal. Servers stop, and are started again."""
     init = Renewal.__init__
 
-    def deaf(self, holdings, *more, **named):
-        init(self, holdings, *more, **named)
-        if holdings.identity.grant.role == CLIENT:
+    def deaf(self, identity_store, *more, **named):
+        init(self, identity_store, *more, **named)
+        if identity_store.identity.grant.role == CLIENT:
             self._removed = lambda error: None
 
     monkeypatch.setattr(Renewal, "__init__", deaf)

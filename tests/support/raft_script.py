@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import Answer, Change, Done, HardState, Outgoing, Ready, Reply, Request
 from pyconsul_agent.record import MutableRecord, fields, replace
-from pyconsul_agent.sim.raft.invariants import Judge, Machine, Node
+from pyconsul_agent.sim.raft.invariants import InvariantChecker, Machine, Node
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     Configuration,
@@ -62,7 +62,7 @@ class Script:
         self.nodes: list[Node] = []
         self.queue: list[Parcel] = []
         self.lines: list[str] = []
-        self.judge: Judge | None = Judge()
+        self.judge: InvariantChecker | None = InvariantChecker()
         self.held: set[str] = set()
         self.cut: set[frozenset[str]] = set()
         self.counter = 0

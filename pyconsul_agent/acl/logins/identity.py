@@ -43,7 +43,7 @@ class Identity(Record):
     variables: Mapping[str, str]
 
 
-class Bound(Record):
+class Bindings(Record):
     """What a login is good for."""
 
     services: tuple[ACLServiceIdentity, ...]
@@ -89,7 +89,7 @@ def _templated(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) ->
     return ACLTemplatedPolicy(template_name=name, template_variables=filled)
 
 
-def bound(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bound:
+def bound(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
     """What the rules give to who logs in. Raises RPCError for a name that the foreign fields make invalid."""
     found: dict[str, dict[str, None]] = {kind: {} for kind in KINDS}
     templated = []
@@ -106,7 +106,7 @@ def bound(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bo
             kind = quote(rule.bind_type)
             raise RPCError(f"computed {kind} bind name for bind target is invalid: {quote(name)}")
         found[rule.bind_type][name] = None
-    return Bound(
+    return Bindings(
         tuple(ACLServiceIdentity(service_name=name) for name in found["service"]),
         tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name in found["node"]),
         tuple(found["role"]),

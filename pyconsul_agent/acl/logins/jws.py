@@ -50,7 +50,7 @@ class Key(Record):
     id: str | None = None
 
 
-class Signed(Record):
+class SignedToken(Record):
     """A token, taken apart. Nobody has vouched for it yet."""
 
     algorithm: str
@@ -59,7 +59,7 @@ class Signed(Record):
     signed: bytes
     signature: bytes
 
-    def is_vouched_for(self, keys: Iterable[Key]) -> bool:
+    def is_signed_by(self, keys: Iterable[Key]) -> bool:
         """Whether one of the keys has signed it. A token that names its key is held against that one."""
         return any(self._is_signed_by(key.public) for key in keys if not self.key_id or key.id in (None, self.key_id))
 
@@ -95,7 +95,7 @@ class Signed(Record):
         return True
 
 
-def parse(text: str) -> Signed:
+def parse(text: str) -> SignedToken:
     """A token of three parts, or as JSON with one signature. White space counts nowhere."""
     if len(text) > BYTES_MAX:
         raise ValueError(f"the token is longer than {BYTES_MAX} bytes")
@@ -112,7 +112,7 @@ def parse(text: str) -> Signed:
     if header.get("crit", []) not in ([], ["b64"]) or not (isinstance(algorithm, str) and isinstance(key_id, str)):
         raise ValueError("square/go-jose: unsupported header")
     signed = _encoded(head) + b"." + (payload if protected.get("b64") is False else _encoded(payload))  # RFC 7797
-    return Signed(algorithm, key_id, payload, signed, signature)
+    return SignedToken(algorithm, key_id, payload, signed, signature)
 
 
 def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:

@@ -21,7 +21,7 @@ SEARCHED_INLINE_BYTES_MAX = 16 * 1024
 """A longer body is searched on a thread: at the worst that takes seconds."""
 
 
-class _Ends:
+class _HeadAndTail:
     """Keeps the start of a body for expectations, and its end for the output."""
 
     def __init__(self, start_bytes: int, end_bytes: int) -> None:
@@ -47,7 +47,7 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
     start_bytes = expectations.BODY_BYTES_MAX if expect.body or expect.json else 0
 
     async def probe() -> Result:
-        body = _Ends(start_bytes, output_bytes_max)
+        body = _HeadAndTail(start_bytes, output_bytes_max)
         try:
             answer = await client.ask(request, body, timeout_s=timeout_s)
         except NetError as error:

@@ -111,7 +111,7 @@ async def run_probe(
         await sleep(interval_s)
 
 
-class SetAside:
+class DetachedProbes:
     """Probes whose checks are being registered or loaded again, within one turn of the loop.
 
     One whose definition comes back unchanged runs on, with its counts, its schedule and the run that is under way.

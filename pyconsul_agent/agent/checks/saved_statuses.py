@@ -40,7 +40,7 @@ def digest(check: CheckType, row: HealthCheck) -> str:
     return hashlib.sha256(gojson.encode([row.service_id, replace(check, check_id=row.check_id)])).hexdigest()[:32]
 
 
-class KeptStatuses:
+class SavedStatuses:
     """Saves and restores the check statuses of one registry, whose `definitions` of running checks it reads."""
 
     def __init__(

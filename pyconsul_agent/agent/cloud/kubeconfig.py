@@ -17,7 +17,7 @@ from typing import Any
 from pyconsul_agent.agent.cloud.settings import require_extra
 from pyconsul_agent.env.base import Blocking, Files, Process
 from pyconsul_agent.env.pem import authorities, pair, plain_text
-from pyconsul_agent.env.tls import Material, TLSSettings, bounded_reader, usable
+from pyconsul_agent.env.tls import TLSMaterial, TLSSettings, bounded_reader, usable
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record, field
@@ -45,7 +45,7 @@ class Access(Record):
     """`authorization` is the header's value, or empty."""
 
     server: str
-    material: Material
+    material: TLSMaterial
     server_name: str
     skip_verify: bool
     authorization: str = field(repr=False)
@@ -109,7 +109,7 @@ class Credentials:
         server = server if "://" in server else f"https://{server}"
         return Access(
             server,
-            usable(Material(TLSSettings(), trusted, chain, key)),
+            usable(TLSMaterial(TLSSettings(), trusted, chain, key)),
             str(entry.get("tls-server-name") or ""),
             entry.get("insecure-skip-tls-verify") is True,
             self._authorization(entry) if server.startswith("https://") else "",  # never in clear, as with kubectl

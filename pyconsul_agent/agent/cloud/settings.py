@@ -83,7 +83,7 @@ def choice(settings: Settings, key: str) -> str:
     return settings[key] if settings.get(key) in CHOICES[key] else CHOICES[key][0]
 
 
-def doubts(settings: Settings) -> Iterator[str]:
+def ignored_settings(settings: Settings) -> Iterator[str]:
     """What is passed over, as Consul passes it over."""
     provider = settings["provider"]
     for key in sorted(settings.keys() - {"provider", *PUBLIC[provider], *SECRET[provider]}):

@@ -50,7 +50,7 @@ class Port(Record):
     outside: int
 
 
-class Described(Record):
+class ContainerService(Record):
     """A service with its checks. `ignored` are labels about checks that have no effect."""
 
     service: NodeService
@@ -58,7 +58,7 @@ class Described(Record):
     ignored: tuple[str, ...] = ()
 
 
-def services_of(container: Mapping[str, Any], which: Which, *, node: str, address: str) -> list[Described]:
+def services_of(container: Mapping[str, Any], which: Which, *, node: str, address: str) -> list[ContainerService]:
     """The services of a running container, as `GET /containers/{id}/json` tells of it. Raises ValueError.
 
     `node` and `address` are this agent's: the one makes IDs unique in the cluster, at the other published ports answer.
@@ -145,7 +145,7 @@ def _of(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str
 
 def _described(
     container: Mapping[str, Any], given: Mapping[str, str], port: Port, node: str, address: str, *, several: bool
-) -> Described:
+) -> ContainerService:
     words = _of(given, port, several=several)
     name = container["Name"].lstrip("/")
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
@@ -170,7 +170,7 @@ def _described(
     if ignored and not kind:  # without a check the service would count as healthy
         raise ValueError(f"{ignored[0]} makes no check here: use one of {', '.join(PREFIX + each for each in CHECKS)}")
     check = _check(words, kind, port.address or address, port.outside)
-    return Described(service, (check,) if check else (), ignored)
+    return ContainerService(service, (check,) if check else (), ignored)
 
 
 def _check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:

@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from pyconsul_agent.agent.containers.description import SOURCE, Described, Which, services_of
+from pyconsul_agent.agent.containers.description import SOURCE, ContainerService, Which, services_of
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -114,7 +114,7 @@ class Containers:
         self._tokens_used: dict[str, str] = {}
         self._engine, self._registry, self._log = engine, registry, log
         self._which, self._node, self._address = which, node, address
-        self._known: dict[str, Described] = {}
+        self._known: dict[str, ContainerService] = {}
         self._inspected: dict[str, Any] = {}
         """The engine's last answer about each running container."""
         self._refused: dict[str, str] = {}
@@ -162,7 +162,7 @@ class Containers:
 
     async def look(self, changed: Set[str] | None = None) -> None:
         """Ask what runs, and register just that; with `changed`, inspect only those and new ones. Raises NetError."""
-        found: dict[str, Described] = {}
+        found: dict[str, ContainerService] = {}
         refused: dict[str, str] = {}
         self._inspected = await self._inspect(changed)
         for identity, container in self._inspected.items():
@@ -193,7 +193,7 @@ class Containers:
                     found[identity] = self._inspected[identity]
         return found
 
-    async def _keep(self, found: Mapping[str, Described]) -> None:
+    async def _keep(self, found: Mapping[str, ContainerService]) -> None:
         """Make the registry hold these and no other services of containers, as far as the token may."""
         token = self._token()
         judge = await self._judge(token)

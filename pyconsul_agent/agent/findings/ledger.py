@@ -24,7 +24,7 @@ ORDER = {kind: place for place, kind in enumerate(KINDS)}
 Key = tuple[str, str, str]
 
 
-class Ledger:
+class FindingTracker:
     """`findings` and `told` are those of the last `take`."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.env.pem import authorities
-from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, Material, TLSSettings
+from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, TLSMaterial, TLSSettings
 from pyconsul_agent.errors import NetError
 
 USER_AGENT = "pyconsul"
@@ -26,7 +26,7 @@ _CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
 
 
 class Providers:
-    """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.http_client.Web`."""
+    """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.http_client.HTTPClient`."""
 
     def __init__(self, client: Callable[[AgentTLS], Client]) -> None:
         self._client = client
@@ -80,4 +80,4 @@ def _trusting(ca_cert: str) -> AgentTLS:
         trusted = authorities("it", lambda _: ca_cert.encode("utf-8", "replace"))
     except ValueError as error:
         raise NetError(f"could not parse CA PEM value successfully: {error}") from None
-    return AgentTLS(Contexts(checks=CheckTLS(Material(TLSSettings(), trusted))))
+    return AgentTLS(Contexts(checks=CheckTLS(TLSMaterial(TLSSettings(), trusted))))

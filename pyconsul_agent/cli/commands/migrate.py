@@ -14,7 +14,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.fsm import snapshot
-from pyconsul_agent.state.migration import obstacles, unknowns
+from pyconsul_agent.state.migration import unknowns, unsupported_features
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.wire.snapshot import ArchiveReader
@@ -38,13 +38,13 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         return context.complain(f"Error fetching a snapshot (it takes a management token): {error}")
     except (DecodeError, OSError) as error:
         return context.complain(f"Error reading snapshot: {error}")
-    found, refusals, notes = obstacles(store), [], []
+    found, refusals, notes = unsupported_features(store), [], []
     if not paths:
         notes.append("No configuration files were named, so none were checked.")
     else:
         try:
             options, notes = judged(context, paths, context.text("config-format"), **OF_FLAGS)
-            found = obstacles(store, options.services)
+            found = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")
     stops = [_line(what, names) for what, names in found.items()] + refusals

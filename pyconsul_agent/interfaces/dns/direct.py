@@ -17,14 +17,14 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, finish_udp
 from pyconsul_agent.interfaces.dns.plan import NodeLookup, ServiceLookup
-from pyconsul_agent.interfaces.dns.reply_cache import Fixed, order
-from pyconsul_agent.interfaces.dns.resolve import Asked, Built
+from pyconsul_agent.interfaces.dns.reply_cache import FixedReply, order
+from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.wire.dns import AAAA, CNAME, NOERROR, NXDOMAIN, SRV, A, Query
 
-Answer = tuple[bytes, Instances | Fixed | None]
+Answer = tuple[bytes, Instances | FixedReply | None]
 """A reply, and what further ones to the same question can be made of."""
 
 _USUAL_TYPES = frozenset({A, AAAA, SRV})
@@ -86,7 +86,7 @@ class DirectAnswers:
         if built.answers and built.answers[0].type == CNAME:
             return None
         reply = finish_udp(query, NOERROR, built, (), config)
-        return reply, Fixed(reply[2:], None)
+        return reply, FixedReply(reply[2:], None)
 
     def service(self, query: Query, service: str, instances: Iterable[CheckServiceNode]) -> Answer | None:
         """The answer to a question for a service, of its instances in the catalog's order."""
@@ -96,7 +96,7 @@ class DirectAnswers:
         if not rows:
             return self.negative(query, NXDOMAIN)
         ttl, naming = resolve.service_ttl(service, config), plans.under(self._zone(query), config)
-        asked = Asked(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
+        asked = RecordContext(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
         if resolve.hosts(rows, asked):
             return None
         built = resolve.service_answer([rows[place] for place in order(self._draw, len(rows), len(rows))], asked, {})
@@ -107,9 +107,9 @@ class DirectAnswers:
     def negative(self, query: Query, rcode: int) -> Answer:
         """The answer with nothing but the SOA."""
         soa = resolve.soa(self._zone(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
-        reply, numbers = finish_udp(query, rcode, Built([], []), (soa,), self._config), soa.data[-1]
+        reply, numbers = finish_udp(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
         assert isinstance(numbers, bytes), "an SOA ends with its numbers"
-        return reply, Fixed(reply[2:], numbers)
+        return reply, FixedReply(reply[2:], numbers)
 
     def _zone(self, query: Query) -> str:
         config = self._config

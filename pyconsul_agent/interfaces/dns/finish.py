@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.resolve import Asked, Built, service_answer
+from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext, service_answer
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import Steps, whole
 from pyconsul_agent.wire.dns import (
@@ -43,7 +43,7 @@ class Outcome:
 
     __slots__ = ("additional", "answers", "authority", "is_fixed", "made_of", "rcode", "uses_subnet")
 
-    def __init__(self, rcode: int = NOERROR, built: Built | None = None) -> None:
+    def __init__(self, rcode: int = NOERROR, built: AnswerRecords | None = None) -> None:
         self.answers = built.answers if built else []
         self.additional = built.additional if built else []
         self.rcode = rcode
@@ -64,7 +64,7 @@ class Instances:
 
     __slots__ = ("asked", "enough", "rows")
 
-    def __init__(self, rows: Sequence[CheckServiceNode], asked: Asked, enough: int = 0) -> None:
+    def __init__(self, rows: Sequence[CheckServiceNode], asked: RecordContext, enough: int = 0) -> None:
         """With `enough`, each instance gives one answer of its own, and so many of them fill the reply."""
         self.enough = enough
         self.rows = rows
@@ -103,7 +103,7 @@ def finish_in_steps(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: b
     return pack(message, compress=compress)
 
 
-def finish_udp(query: Query, rcode: int, built: Built, authority: Sequence[Record], config: DNSConfig) -> bytes:
+def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequence[Record], config: DNSConfig) -> bytes:
     """As `finish`, which is spared for a usual query whose reply needs no cutting. Raises CannotPack."""
     count, limit = len(built.answers), config.udp_answer_limit
     if query.question and fits_udp(count, 0, limit) and not config.disable_compression:

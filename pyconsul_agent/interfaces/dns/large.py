@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.interfaces.dns import resolve
-from pyconsul_agent.interfaces.dns.resolve import Asked, Built, Chased
+from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, Chased, RecordContext
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import SLICE, Steps, in_slices
 from pyconsul_agent.wire.dns import SRV, UDP_BYTES, Query
@@ -15,7 +15,7 @@ RECORD_BYTES_MIN = 16
 """An A record whose name is compressed."""
 
 
-def distinct(rows: Sequence[CheckServiceNode], asked: Asked) -> Steps[list[CheckServiceNode]]:
+def distinct(rows: Sequence[CheckServiceNode], asked: RecordContext) -> Steps[list[CheckServiceNode]]:
     """The instances that each add one answer, in their order; without any, the first one that has a host name."""
     keys = yield from in_slices(rows, lambda part: [resolve.answer_key(row, asked) for row in part])
     first: dict[object, CheckServiceNode] = {}
@@ -26,7 +26,7 @@ def distinct(rows: Sequence[CheckServiceNode], asked: Asked) -> Steps[list[Check
     return list(first.values()) or ([] if alias is None else [alias])
 
 
-def enough(asked: Asked) -> int:
+def instances_needed(asked: RecordContext) -> int:
     """How many distinct instances fill any reply. One more than fits, so that it counts as cut."""
     if asked.type == SRV:
         return TCP_SRV_ANSWERS_MAX + 1
@@ -34,15 +34,15 @@ def enough(asked: Asked) -> int:
     return limit if 0 < limit <= TCP_ANSWERS_MAX else TCP_ANSWERS_MAX + 1
 
 
-def enough_for_udp(query: Query, asked: Asked) -> int:
+def enough_for_udp(query: Query, asked: RecordContext) -> int:
     """The same for the UDP reply to this query."""
     size = query.edns.udp_size if query.edns is not None else 0
-    return min(enough(asked), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
+    return min(instances_needed(asked), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
 
 
-def service_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased) -> Steps[Built]:
+def service_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased) -> Steps[AnswerRecords]:
     """As `resolve.service_answer`, of distinct instances."""
-    built, ranks = Built([], []), dict[str, int]()
+    built, ranks = AnswerRecords([], []), dict[str, int]()
     for start in range(0, len(rows), SLICE):
         yield
         part = resolve.service_answer(rows[start : start + SLICE], asked, chased, ranks)

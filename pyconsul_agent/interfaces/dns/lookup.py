@@ -18,7 +18,7 @@ from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, order
-from pyconsul_agent.interfaces.dns.resolve import Asked, Built
+from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.record import fill, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.catalog import Node
@@ -138,7 +138,7 @@ class Lookups:
             if isinstance(plan, plans.Unsupported):
                 return Outcome(NOTIMP)
             if isinstance(plan, plans.Literal):
-                return Outcome(NOERROR, Built(list(plan.records), list(plan.additional)))
+                return Outcome(NOERROR, AnswerRecords(list(plan.records), list(plan.additional)))
             handler = self._handlers.get(type(plan))
             if handler is None:
                 raise Failed(NXDOMAIN, by_catalog=True)  # whatever it holds
@@ -316,7 +316,7 @@ class Lookups:
         if not rows:
             raise Failed(NXDOMAIN, by_catalog=True)
         config = plans.under(self._zone(query), self.config) if self.config.alt_domain else self.config
-        asked = Asked(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
+        asked = RecordContext(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
         if len(rows) > LARGE:
             return await self._many_rows(query, rows, asked, depth)
         hosts = resolve.hosts(rows, asked)
@@ -328,11 +328,15 @@ class Lookups:
             outcome.made_of = Instances(rows, asked)
         return outcome
 
-    async def _many_rows(self, query: Query, rows: Sequence[CheckServiceNode], asked: Asked, depth: int) -> Outcome:
+    async def _many_rows(
+        self, query: Query, rows: Sequence[CheckServiceNode], asked: RecordContext, depth: int
+    ) -> Outcome:
         rows = await paced(large.distinct(rows, asked))
         hosts = await paced(in_slices(rows, lambda part: resolve.hosts(part, asked)))
         chased = await self._chase(list(dict.fromkeys(hosts)), depth)
-        outcome = Outcome(NOERROR, await paced(large.service_answer(rows[: large.enough(asked)], asked, chased)))
+        outcome = Outcome(
+            NOERROR, await paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
+        )
         enough = large.enough_for_udp(query, asked)
         if not outcome.answers:
             self._add_soa(outcome, query)
@@ -392,7 +396,7 @@ class Lookups:
             raise self._failed(CATALOG_VIRTUAL_IP.name, error) from error
         packed = resolve.packed_address(address)
         records = resolve.address_records(query.name or ".", packed, query.type, config.node_ttl_s) if packed else []
-        outcome = Outcome(NOERROR, Built(records, []))
+        outcome = Outcome(NOERROR, AnswerRecords(records, []))
         if not records:
             self._add_soa(outcome, query)
         return outcome
@@ -404,10 +408,10 @@ class Lookups:
         except Failed as failure:
             if plan.type != SOA and failure.rcode == SERVFAIL:  # compat: Consul says that there are none
                 raise
-            servers = Built([], [])
+            servers = AnswerRecords([], [])
         asked = query.name or ""
         if self.config.presented.dns_answers_in_asked_domain and plan.type == SOA and asked.lower() == zone:
-            servers = Built([record._replace(name=asked) for record in servers.answers], servers.additional)
+            servers = AnswerRecords([record._replace(name=asked) for record in servers.answers], servers.additional)
         outcome = Outcome()
         outcome.additional = servers.additional
         if plan.type == SOA:
@@ -416,7 +420,7 @@ class Lookups:
             outcome.answers = servers.answers
         return outcome
 
-    async def _name_servers(self, zone: str, depth: int) -> Built:
+    async def _name_servers(self, zone: str, depth: int) -> AnswerRecords:
         """The NS records of a zone and their glue. Raises Failed."""
         config = plans.under(zone, self.config)
         rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
@@ -437,7 +441,7 @@ class Lookups:
                 is_sure = is_sure and failure.rcode != SERVFAIL
         if record is None:
             raise Unanswered(is_sure=is_sure)
-        outcome = Outcome(NOERROR, Built([record], []))
+        outcome = Outcome(NOERROR, AnswerRecords([record], []))
         if query.type == SOA:
             self._add_soa(outcome, query)
         return outcome

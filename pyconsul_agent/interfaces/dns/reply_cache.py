@@ -190,7 +190,7 @@ def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Ca
     return lambda: instances.reply(query, order(draw, count, count))[2:]
 
 
-class Fixed:
+class FixedReply:
     """A reply that is always the same, after its id, but for the serial in `soa_numbers` if it holds these."""
 
     __slots__ = ("body", "soa_numbers")
@@ -211,13 +211,13 @@ class Fixed:
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 
-def source_of(outcome: Outcome, reply: bytes) -> Instances | Fixed | None:
+def source_of(outcome: Outcome, reply: bytes) -> Instances | FixedReply | None:
     """What further replies to the same question can be made of, if anything."""
-    return Fixed(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
+    return FixedReply(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
 
 
 def prepare(
-    source: Instances | Fixed, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
+    source: Instances | FixedReply, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
 ) -> Reply:
     """What puts replies together; `grown` hears of the bytes that it keeps. Raises CannotPack."""
     if isinstance(source, Instances):
@@ -234,7 +234,7 @@ def prepare(
 class _Entry:
     __slots__ = ("bytes", "hits", "query", "reply", "source", "stamp", "used")
 
-    def __init__(self, stamp: Stamp, query: Query, source: Instances | Fixed, hits: CacheHits) -> None:
+    def __init__(self, stamp: Stamp, query: Query, source: Instances | FixedReply, hits: CacheHits) -> None:
         self.hits = hits
         self.stamp = stamp
         self.query = query
@@ -341,7 +341,7 @@ class PreparedReplies:
     def _promote(self, data: bytes) -> None:
         query = parse_query(data)
         assert isinstance(query, Query), "it was answered before"
-        self.put(data, self._stamp, query, Fixed(self._asked_once.pop(data[2:]), None))
+        self.put(data, self._stamp, query, FixedReply(self._asked_once.pop(data[2:]), None))
 
     def _prepare(self, entry: _Entry) -> Reply:
         def grown(size: int) -> None:
@@ -353,13 +353,15 @@ class PreparedReplies:
         entry.reply = prepare(entry.source, entry.query, self._draw, self._clock, grown)
         return entry.reply
 
-    def put(self, data: bytes, stamp: Stamp, query: Query, source: Instances | Fixed, *, reverse: bool = False) -> None:
+    def put(
+        self, data: bytes, stamp: Stamp, query: Query, source: Instances | FixedReply, *, reverse: bool = False
+    ) -> None:
         """Keep what a datagram's reply is made of."""
         key = data[2:]
         if not stamp.valid or len(data) > QUESTION_BYTES_MAX or key in self._entries:
             return
         entry = _Entry(stamp, query, source, self._meter.reverse_hits if reverse else self._meter.domain_hits)
-        content = len(source.body) if isinstance(source, Fixed) else ROW_BYTES * len(source.rows)
+        content = len(source.body) if isinstance(source, FixedReply) else ROW_BYTES * len(source.rows)
         entry.bytes = ENTRY_BYTES + len(key) + content
         self._bytes += entry.bytes
         self._entries[key] = entry

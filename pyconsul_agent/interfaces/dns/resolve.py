@@ -127,7 +127,7 @@ def fqdn(host: str) -> str:
 # --- nodes ----------------------------------------------------------------------------------------------------------
 
 
-class Built(MutableRecord):
+class AnswerRecords(MutableRecord):
     """Records of an answer."""
 
     answers: list[Record]
@@ -172,12 +172,16 @@ def meta_text(key: str, value: str) -> str:
     return f"{'` ' * start}{core.rstrip(' ')}{'` ' * end}={value.replace('`', '``')}"
 
 
-def node_answer(node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: Chased) -> Built:
+def node_answer(
+    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: Chased
+) -> AnswerRecords:
     """The answer to a question for a node, of one of NODE_TYPES."""
     addresses = node_records(node, owner, type_, datacenter, config, chased) if type_ != TXT else []
     if type_ in (ANY, TXT):
-        return Built([*addresses, *meta_records(node, owner, config.node_ttl_s)], [])
-    return Built(addresses, meta_records(node, owner, config.node_ttl_s) if config.node_meta_txt and node.meta else [])
+        return AnswerRecords([*addresses, *meta_records(node, owner, config.node_ttl_s)], [])
+    return AnswerRecords(
+        addresses, meta_records(node, owner, config.node_ttl_s) if config.node_meta_txt and node.meta else []
+    )
 
 
 # --- services -------------------------------------------------------------------------------------------------------
@@ -242,7 +246,7 @@ def _aggregate(checks: Sequence[HealthCheck]) -> str:
     return worst
 
 
-class Asked(MutableRecord):
+class RecordContext(MutableRecord):
     """What every instance's records depend on. `name` is the question's, with its letter case."""
 
     name: str
@@ -265,7 +269,7 @@ class _Place(MutableRecord):
     packed: bytes | None
 
 
-def _place(row: CheckServiceNode, asked: Asked) -> _Place:
+def _place(row: CheckServiceNode, asked: RecordContext) -> _Place:
     node, config = row.node, asked.config
     assert node is not None, "rows of Health.ServiceNodes have a node"
     own, _ = service_address(row, asked.type, asked.datacenter, config)
@@ -283,23 +287,23 @@ def _place(row: CheckServiceNode, asked: Asked) -> _Place:
     return _Place(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
 
 
-def _node_name(node: Node, asked: Asked) -> str:
+def _node_name(node: Node, asked: RecordContext) -> str:
     return f"{node.node}.node.{asked.datacenter}.{asked.config.domain}"
 
 
-def hosts(rows: Iterable[CheckServiceNode], asked: Asked) -> list[str]:
+def hosts(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
     """Host names that must be chased before the records of these instances can be built, each once; see `_Place`."""
     places = (_place(row, asked) for row in rows)
     return list(dict.fromkeys(place.target for place in places if place.packed is None))
 
 
-def _beyond(host: str, asked: Asked, chased: Chased) -> list[Record]:
+def _beyond(host: str, asked: RecordContext, chased: Chased) -> list[Record]:
     """What a host name leads to, as it is given with a service. Each record keeps its own time to live."""
     found = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
     return found if asked.has_edns else found[:CHASED_WITHOUT_EDNS_MAX]
 
 
-def answer_key(row: CheckServiceNode, asked: Asked) -> object:
+def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
     """Equal for instances that give the same answer; None for one that gives none, ALIAS_KEY for a CNAME."""
     if asked.type == SRV:
         return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
@@ -310,8 +314,8 @@ def answer_key(row: CheckServiceNode, asked: Asked) -> object:
 
 
 def service_answer(
-    rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased, ranks: dict[str, int] | None = None
-) -> Built:
+    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased, ranks: dict[str, int] | None = None
+) -> AnswerRecords:
     """The answer to a question for a service, of healthy instances in the order that they are to be given.
 
     `ranks` has the SRV priorities of nodes in earlier parts of the same answer, and gets those of this one.
@@ -321,7 +325,7 @@ def service_answer(
     return _address_answer(rows, asked, chased)
 
 
-def _address_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased) -> Built:
+def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased) -> AnswerRecords:
     answers: list[Record] = []
     alias: list[Record] = []
     seen: set[Record] = set()
@@ -341,11 +345,13 @@ def _address_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chas
             given += 1
         if given and given == asked.config.a_record_limit:
             break
-    return Built(answers or alias, [])
+    return AnswerRecords(answers or alias, [])
 
 
-def _srv_answer(rows: Sequence[CheckServiceNode], asked: Asked, chased: Chased, ranks: dict[str, int]) -> Built:
-    built = Built([], [])
+def _srv_answer(
+    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased, ranks: dict[str, int]
+) -> AnswerRecords:
+    built = AnswerRecords([], [])
     seen: set[tuple[str, str, int]] = set()
     for row in rows:
         node = row.node
@@ -392,9 +398,9 @@ def name_servers(rows: Iterable[CheckServiceNode]) -> list[Node]:
     return nodes[:NAME_SERVERS_MAX]
 
 
-def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: Chased) -> Built:
+def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: Chased) -> AnswerRecords:
     """The NS records of `zone` and their glue."""
-    built = Built([], [])
+    built = AnswerRecords([], [])
     for node in nodes:
         name = f"{node.node}.node.{config.datacenter}.{config.domain}".lower()
         built.answers.append(Record(zone, NS, config.node_ttl_s, (name,)))

@@ -21,7 +21,7 @@ from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, pe
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
@@ -31,7 +31,7 @@ from pyconsul_agent.interfaces.dns.finish import failure, finish_in_steps, refus
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedReplies, source_of
-from pyconsul_agent.interfaces.dns.shortcuts import PlainQuestions, Send
+from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts, Send
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, parse_query, parse_usual_query
@@ -55,7 +55,7 @@ Replied = Callable[[bytes | None], None]
 """Is told the reply, or that there is none."""
 
 
-class _InWork:
+class _PendingQuery:
     """A query that is being answered."""
 
     __slots__ = ("is_late", "job")
@@ -103,17 +103,17 @@ class DNSServer:
         self._lookups = Lookups(
             caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.stale
         )
-        self._plain: PlainQuestions | None = None
+        self._plain: DNSShortcuts | None = None
         if reads is not None:
-            self._plain = PlainQuestions(reads, rows, config, clock, random, log, meter, self._prepared, self._again)
+            self._plain = DNSShortcuts(reads, rows, config, clock, random, log, meter, self._prepared, self._again)
             if self._prepared is not None:
                 self._prepared.unknown = self._plain.own_address
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []
-        self._in_work: dict[_InWork, None] = {}
+        self._in_work: dict[_PendingQuery, None] = {}
         self._deadlines = Deadlines()
         self._connections: set[asyncio.Task[None]] = set()
-        self._clients = Shares(TCP_CLIENTS_MAX, TCP_CLIENTS_PER_ADDRESS_MAX)
+        self._clients = PeerQuotas(TCP_CLIENTS_MAX, TCP_CLIENTS_PER_ADDRESS_MAX)
         self.reload(config)
 
     @property
@@ -228,11 +228,11 @@ class DNSServer:
         elif not self._has_room:
             replied(failure(query))
         else:
-            self._in_work[work := _InWork()] = None
+            self._in_work[work := _PendingQuery()] = None
             work.job = inline.start(asyncio.get_running_loop(), self._in_time(work, query, data, peer, replied, tcp))
 
     async def _in_time(
-        self, work: _InWork, query: Query, data: bytes, peer: Address, replied: Replied, tcp: bool
+        self, work: _PendingQuery, query: Query, data: bytes, peer: Address, replied: Replied, tcp: bool
     ) -> None:
         """Give the reply in time, else SERVFAIL."""
         reply = None

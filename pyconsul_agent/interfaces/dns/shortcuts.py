@@ -26,7 +26,7 @@ from pyconsul_agent.interfaces.dns.node_addresses import AddressQuestion, NodeAd
 from pyconsul_agent.interfaces.dns.reply_cache import (
     BYTES_MAX,
     QUESTION_BYTES_MAX,
-    Fixed,
+    FixedReply,
     PreparedReplies,
     Reply,
     prepare,
@@ -75,12 +75,12 @@ class _Question:
         self.method, self.body = "", b""
         self.is_plain = True
         self.kept: KeptReply | None = None
-        self.source: Instances | Fixed | None = None
+        self.source: Instances | FixedReply | None = None
         self.reply: Reply | None = None
         self.bytes = 0
 
 
-class PlainQuestions:
+class DNSShortcuts:
     """`general` answers a datagram in a task; `prepared` keeps what was answered from this server's own catalog."""
 
     def __init__(

@@ -25,7 +25,7 @@ PROFILES = needs("operator:read")
 """What is asked of those who want profiles. With ACLs on they need no `enable_debug`."""
 
 
-class Outside:
+class NonAPIPaths:
     """Answers paths that no route has; None where there is nothing either."""
 
     def __init__(

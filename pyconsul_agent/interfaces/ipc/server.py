@@ -16,7 +16,7 @@ from pyconsul_agent.acl.authorizer import MANAGE
 from pyconsul_agent.acl.resolved import RightEnded
 from pyconsul_agent.env.base import Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
@@ -80,7 +80,7 @@ class IPCServer:
     ) -> None:
         self._net = net
         self._log = log
-        self._shares = Shares(connections_max)
+        self._shares = PeerQuotas(connections_max)
         self._shared = Shared(handlers, actions, log, gate)
         self._listeners: list[Listener] = []
         self._connections: set[asyncio.Task[Any]] = set()

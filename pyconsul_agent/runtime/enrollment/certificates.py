@@ -82,7 +82,7 @@ def read_peer(der: bytes) -> tuple[str, list[str]]:
         raise ValueError("the certificate is malformed") from None
 
 
-def is_vouched_for(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
+def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
     """Whether a CA with a `known` fingerprint, or one that follows it, has signed a certificate. At any date."""
     vouched: list[x509.Certificate] = []
     for each in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):

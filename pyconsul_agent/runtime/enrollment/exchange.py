@@ -104,10 +104,10 @@ class Exchange:
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
             server, names = certificates.read_peer(der)
-            is_vouched_for = certificates.is_vouched_for(der, succession, known)
+            is_trusted = certificates.is_signed_by_known_ca(der, succession, known)
         except ValueError as error:
             raise Unfit(str(error)) from None
-        if not is_vouched_for:
+        if not is_trusted:
             raise Unfit("it is of another cluster: check -retry-join, and where the join token was made")
         if self._server_name not in names:
             shown = names[0] if names else "no name"

@@ -36,7 +36,7 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
     files.write_atomic(path, gojson.encode(identity, pretty=True))
 
 
-class Holdings:
+class IdentityStore:
     """The identity in use, which is ahead of the stored one while the disk is full. `use` hears of each new grant."""
 
     def __init__(

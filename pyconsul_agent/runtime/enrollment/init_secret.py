@@ -51,7 +51,7 @@ def read_prepared(data: bytes) -> Prepared:
     raise DecodeError("is damaged, or is no init.secret of `cluster prepare`")
 
 
-def vouched(trust: Trust, prepared: Prepared) -> Trust:
+def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
     """A first trust whose CA follows the one that the prepared tokens name."""
     voucher = prepared.authority
     return replace(trust, succession=(voucher.certificate, certificates.successor(trust.authorities[0], voucher)))

@@ -17,14 +17,14 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.grants import proof_of
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.enrollment import GENERATION_TAG, Grant, GrantReply, GrantRequest
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.telemetry.log_limits import SparingLog
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 15.0
 LOOK_S = 5.0
@@ -74,7 +74,7 @@ class Renewal:
 
     def __init__(
         self,
-        holdings: Holdings,
+        identity_store: IdentityStore,
         exchange: Exchange,
         seeds: Seeds,
         lan: GossipPool,
@@ -83,14 +83,14 @@ class Renewal:
         take: Callable[[Grant], None],
         removed: Callable[[ConsulError], None],
     ) -> None:
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._exchange = exchange
         self._seeds = seeds
         self._lan = lan
         self._random = env.random
         self._now = env.clock.monotonic
         self._log = log
-        self._sparing = SparingLog(env.clock.monotonic)
+        self._throttled = ThrottledLog(env.clock.monotonic)
         self._removed = removed
         self._take = take
 
@@ -99,8 +99,10 @@ class Renewal:
         failures, is_fresh = 0, False
         while True:
             # A clock that is ahead finds every certificate due: it gets one for each wait, not one after the other.
-            waits = is_fresh or self._holdings.renewal_in_s > 0
-            wait_s = min(WAIT_S, self._holdings.renewal_in_s or self._holdings.identity.grant.lifetime_s / 4)
+            waits = is_fresh or self._identity_store.renewal_in_s > 0
+            wait_s = min(
+                WAIT_S, self._identity_store.renewal_in_s or self._identity_store.identity.grant.lifetime_s / 4
+            )
             reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
@@ -119,7 +121,7 @@ class Renewal:
             is_behind = False
             while not is_behind:
                 newest = max((generation_of(self._lan.member(name)) for name in servers), default=0)
-                is_behind = newest > self._holdings.trust.generation
+                is_behind = newest > self._identity_store.trust.generation
                 await sleep(PAUSE_S)
 
         await together(asked(), overtaken())
@@ -138,23 +140,23 @@ class Renewal:
 
         reply = await self._ask_each(wait_s, pass_over)
         if reply is None and complaints:
-            return await self._ask_each(wait_s, partial(self._sparing.say, self._log.error))
+            return await self._ask_each(wait_s, partial(self._throttled.say, self._log.error))
         return reply
 
     async def ask_all(self) -> None:
         """Ask until a server has a later generation. The first to answer may be as far behind, or removed meanwhile."""
-        await self._ask_each(0.0, partial(self._sparing.say, self._log.error), only_later=True)
+        await self._ask_each(0.0, partial(self._throttled.say, self._log.error), only_later=True)
 
     async def _ask_each(
         self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
     ) -> GrantReply | None:
-        holdings = self._holdings
+        identity_store = self._identity_store
         async with aclosing(self._addresses()) as addresses:
             async for host, port in addresses:
-                trust, failed = holdings.trust, partial(self._failed, endpoint(host, port))
+                trust, failed = identity_store.trust, partial(self._failed, endpoint(host, port))
                 request = GrantRequest(
-                    name=holdings.identity.name,
-                    agent_token=proof_of(holdings.identity.grant, holdings.fingerprint),
+                    name=identity_store.identity.name,
+                    agent_token=proof_of(identity_store.identity.grant, identity_store.fingerprint),
                     generation=trust.generation,
                     wait_ms=int(wait_s * 1000),
                 )
@@ -182,19 +184,23 @@ class Renewal:
 
     async def keep(self) -> None:
         """Until cancelled: store each change and where the servers are, then show the stored generation."""
-        holdings = self._holdings
+        identity_store = self._identity_store
         while True:
             if living := tuple(sorted(endpoint(*each) for each in self._living())):
-                before = (each for each in holdings.identity.servers if each not in living)
-                holdings.change(replace(holdings.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX]))
+                before = (each for each in identity_store.identity.servers if each not in living)
+                identity_store.change(replace(identity_store.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX]))
             try:
-                await holdings.store()
+                await identity_store.store()
             except OSError as error:
-                self._sparing.say(self._log.error, "cannot store the enrollment, trying again", error=reason_of(error))
+                self._throttled.say(
+                    self._log.error, "cannot store the enrollment, trying again", error=reason_of(error)
+                )
                 await sleep(LOOK_S)
                 continue
-            await self._show(str(holdings.stored.grant.trust.generation))
-            await holdings.changed.until(lambda: holdings.identity is not holdings.stored, self._now() + LOOK_S)
+            await self._show(str(identity_store.stored.grant.trust.generation))
+            await identity_store.changed.until(
+                lambda: identity_store.identity is not identity_store.stored, self._now() + LOOK_S
+            )
 
     async def _show(self, generation: str) -> None:
         tags = self._lan.local_member().tags
@@ -206,14 +212,14 @@ class Renewal:
 
     def _living(self) -> list[Address]:
         found = (parse_server(each) for each in self._lan.members() if each.status is MemberStatus.ALIVE)
-        own = self._holdings.identity.name
+        own = self._identity_store.identity.name
         return [(info.address, info.port) for info in found if info is not None and info.name != own]
 
     async def _addresses(self) -> AsyncGenerator[Address, None]:
         """Living servers, those seen earlier, and only then the configuration's, for which a cloud may be asked."""
         living = self._living()
         self._random.shuffle(living)
-        earlier = (parse_join_address(text, 0) for text in self._holdings.identity.servers)
+        earlier = (parse_join_address(text, 0) for text in self._identity_store.identity.servers)
         known = dict.fromkeys([*living, *((each.host, each.port) for each in earlier)])
         for address in known:
             yield address
@@ -223,4 +229,4 @@ class Renewal:
                     yield address
 
     def _failed(self, server: str, error: ConsulError) -> None:
-        self._sparing.say(self._log.warn, "cannot renew the enrollment at a server", server=server, error=str(error))
+        self._throttled.say(self._log.warn, "cannot renew the enrollment at a server", server=server, error=str(error))

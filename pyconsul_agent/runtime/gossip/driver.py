@@ -14,9 +14,9 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, DialRefused, NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
-from pyconsul_agent.runtime.gossip.duplicate_id import TwinWatch
+from pyconsul_agent.runtime.gossip.duplicate_id import DuplicateWatch
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
-from pyconsul_agent.runtime.gossip.futures import Waiting
+from pyconsul_agent.runtime.gossip.futures import PoolFutures
 from pyconsul_agent.runtime.gossip.options import GossipOptions
 from pyconsul_agent.runtime.gossip.reports import REPORT_TYPE
 from pyconsul_agent.runtime.gossip.snapshot_file import SnapshotFile
@@ -76,7 +76,7 @@ class GossipDriver:
         *,
         seal: GossipSeal,
         snapshot_file: SnapshotFile,
-        waiting: Waiting,
+        waiting: PoolFutures,
         meter: GossipMeter,
         spawn: Spawn,
         reconnect: Callable[[Reconnect], None],
@@ -99,7 +99,7 @@ class GossipDriver:
             answer=self._answer_stream,
             meter=meter,
         )
-        self.twins = TwinWatch(
+        self.twins = DuplicateWatch(
             options.tags.get("id", ""),
             own_endpoint=lambda: self.swim.endpoint,
             members_at=self._members_at,

@@ -21,14 +21,14 @@ CONFIRMATIONS = 5
 INTERVAL_S = 1.0
 
 
-class Twin(Record):
+class Duplicate(Record):
     """Another member with our node ID."""
 
     name: str
     endpoint: Address
 
 
-class TwinWatch:
+class DuplicateWatch:
     """The twin detection of one pool's member."""
 
     def __init__(
@@ -45,7 +45,7 @@ class TwinWatch:
         self._members_at = members_at
         self._answers = answers
         self._established = not node_id
-        self._suspects: asyncio.Queue[Twin] = asyncio.Queue(1)
+        self._suspects: asyncio.Queue[Duplicate] = asyncio.Queue(1)
 
     def inspect(self, members: Sequence[PushNodeState], *, we_asked: bool) -> None:
         """Take the other side's member list of a push/pull."""
@@ -57,7 +57,7 @@ class TwinWatch:
         elif we_asked and not self._suspects.full():
             self._suspects.put_nowait(twin)
 
-    async def wait(self) -> Twin:
+    async def wait(self) -> Duplicate:
         """Return when a twin is proven."""
         while True:
             twin = await self._suspects.get()
@@ -68,7 +68,7 @@ class TwinWatch:
             else:
                 return twin
 
-    async def _is_there(self, twin: Twin) -> bool:
+    async def _is_there(self, twin: Duplicate) -> bool:
         """The ping alone would be answered by ourselves, where our former address still leads here."""
         if not await self._answers(twin.name, twin.endpoint):
             return False
@@ -77,7 +77,7 @@ class TwinWatch:
     def _has_our_id(self, member: PushNodeState) -> bool:
         return tags_of(member.meta or b"").get("id") == self._node_id
 
-    def _twin_in(self, members: Sequence[PushNodeState]) -> Twin | None:
+    def _twin_in(self, members: Sequence[PushNodeState]) -> Duplicate | None:
         own = self._own_endpoint()
         for member in members:
             if member.state == NodeState.ALIVE and self._has_our_id(member):
@@ -86,5 +86,5 @@ class TwinWatch:
                 except DecodeError:
                     continue  # the merge logs such a member
                 if endpoint != own:
-                    return Twin(member.name, endpoint)
+                    return Duplicate(member.name, endpoint)
         return None

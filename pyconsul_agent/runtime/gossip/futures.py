@@ -13,7 +13,7 @@ Answers = asyncio.Queue[tuple[str, bytes] | None]
 """(node, payload) of each answer to a query; None: that were all."""
 
 
-class Waiting:
+class PoolFutures:
     """Futures of one pool. Whoever begins to wait takes its entry out again, but for a join, which ends once."""
 
     def __init__(self) -> None:

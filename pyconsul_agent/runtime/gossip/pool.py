@@ -21,7 +21,7 @@ from pyconsul_agent.runtime.gossip.address import JoinTarget, errors_text, parse
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.driver import GossipDriver
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
-from pyconsul_agent.runtime.gossip.futures import Waiting
+from pyconsul_agent.runtime.gossip.futures import PoolFutures
 from pyconsul_agent.runtime.gossip.options import GossipOptions
 from pyconsul_agent.runtime.gossip.rejoin import rejoin
 from pyconsul_agent.runtime.gossip.reports import Reports
@@ -64,7 +64,7 @@ class GossipPool:
             verify_outgoing=options.verify_outgoing,
         )
         self._snapshot_file = SnapshotFile(env.files, env.blocking, log, options.snapshot_path, wrote=meter.wrote)
-        self._waiting = Waiting()
+        self._waiting = PoolFutures()
         self.reports = Reports(options.name, env.clock, log, member=self.member, send=self._send_report)
         self._driver: GossipDriver = GossipDriver(
             env,

@@ -32,7 +32,7 @@ QUESTIONS_KEPT = 24
 """Of so many questions to each member it is remembered whether they were answered."""
 
 
-class Heard(Record):
+class ReceivedReport(Record):
     """An answer, and by how much its sender's clock was ahead of this one."""
 
     report: Report
@@ -61,7 +61,7 @@ class Reports:
         """By member and stamp, whether the last questions were answered."""
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
-        self.heard: dict[str, Heard] = {}
+        self.heard: dict[str, ReceivedReport] = {}
 
     def publish(
         self, faults: Sequence[ReportedFault], *, leads: bool, acls: str = "", certificate_ends: int = 0
@@ -124,7 +124,9 @@ class Reports:
         round_trip_s = self._clock.monotonic() - report.stamp
         if report.sender not in self._asked or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
             return
-        self.heard[report.sender] = Heard(report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2)
+        self.heard[report.sender] = ReceivedReport(
+            report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2
+        )
         if report.stamp in (answered := self._asked[report.sender]):
             answered[report.stamp] = True
         self._awaited.discard(report.sender)

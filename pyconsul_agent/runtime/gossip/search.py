@@ -22,7 +22,7 @@ from pyconsul_agent.serf.search import Search
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.member import MemberEvent
 from pyconsul_agent.wire import known_servers, server_search
-from pyconsul_agent.wire.known_servers import KnownServer, Memory
+from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 GROUP: Address = ("239.255.83.3", 8303)
 """Where the local network is asked: UDP, one hop, IPv4."""
@@ -61,7 +61,7 @@ class ServerSearch:
         self._is_settled = is_settled
         self._path = f"{options.data_dir}/serf/servers.json" if options.data_dir else None
         self._stored = b""
-        self._search = self._search_with(Memory())
+        self._search = self._search_with(KnownServers())
         self._looks = False
         self._started = False
         self._tasks = TaskOwner(log)
@@ -72,7 +72,7 @@ class ServerSearch:
         self._answers = (0, 0)
         """(second, questions answered in it)"""
 
-    def _search_with(self, memory: Memory) -> Search:
+    def _search_with(self, memory: KnownServers) -> Search:
         options = self._options
         now = self._env.clock.monotonic()
         return Search(options.own_id, options.datacenter, memory, now, is_server=options.is_server)
@@ -121,18 +121,18 @@ class ServerSearch:
 
     # --- the file -------------------------------------------------------------------------------------------------
 
-    async def _load(self) -> Memory:
+    async def _load(self) -> KnownServers:
         """What is remembered. A file that cannot be read is passed over: it only helps to find others."""
         path = self._path
         if path is None or not self._env.files.exists(path):
-            return Memory()
+            return KnownServers()
         limit = known_servers.FILE_BYTES_MAX
         try:
             self._stored = await self._env.blocking(lambda: self._env.files.read(path, bytes_max=limit))
             return known_servers.decode(self._stored)
         except (OSError, DecodeError) as error:
             self._log.warn("Cannot read the list of known servers", path=path, error=str(error))
-            return Memory()
+            return KnownServers()
 
     async def _save(self) -> None:
         path, memory = self._path, self._search.memory

@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul_agent.env.base import Net, open_stream, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
@@ -61,7 +61,7 @@ class GossipStreams:
         self._compress = compress
         self._spawn = spawn
         self._answer = answer
-        self._accepted = Shares(PUSH_PULL_STREAMS_MAX)
+        self._accepted = PeerQuotas(PUSH_PULL_STREAMS_MAX)
         self._opened = 0
         self._wrong_keys: dict[str, tuple[str, float, float]] = {}
         """By host: the reason, and the times of the first and the last refusal in a row."""

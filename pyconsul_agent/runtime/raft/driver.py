@@ -141,7 +141,7 @@ class RaftNode(RaftStatus):
             ("raft pump", self._pump),
             ("raft storage", self._store_all),
             ("raft apply", lambda: self._apply_all(initial.snapshot)),
-            ("raft snapshots", self._snapshotter.now_and_then),
+            ("raft snapshots", self._snapshotter.run_periodically),
         ):
             self._tasks.start(self._essential(work), name)
 

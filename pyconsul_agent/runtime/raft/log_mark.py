@@ -24,7 +24,7 @@ _CRC = struct.Struct(">I")
 SIZE = _LAYOUT.size + _CRC.size
 
 
-class Reached(Record):
+class HighWater(Record):
     """The highest that were durable."""
 
     index: int = 0
@@ -36,16 +36,16 @@ class Reached(Record):
     def __str__(self) -> str:
         return f"index {self.index}, term {self.term}, vote in term {self.vote_term}"
 
-    def covers(self, other: Reached) -> bool:
+    def covers(self, other: HighWater) -> bool:
         """Whether nothing of `other` is missing here."""
         if self.vote_term == other.vote_term and self.vote != other.vote:
             return False  # one vote a term: it is never changed
         return self.index >= other.index and self.term >= other.term and self.vote_term >= other.vote_term
 
 
-def reached(index: int, term: int, vote_term: int, voted_for: bytes) -> Reached:
+def reached(index: int, term: int, vote_term: int, voted_for: bytes) -> HighWater:
     """What a log that ends at `index` with this term and vote has reached."""
-    return Reached(index, term, vote_term, zlib.crc32(voted_for))
+    return HighWater(index, term, vote_term, zlib.crc32(voted_for))
 
 
 class Mark:
@@ -53,25 +53,25 @@ class Mark:
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._reached = Reached()
+        self._reached = HighWater()
         data = os.pread(self._file, SIZE, 0)
         self.damaged = bool(data) and (
             len(data) < SIZE or zlib.crc32(data[: _LAYOUT.size]) != _CRC.unpack_from(data, _LAYOUT.size)[0]
         )
         """What was there cannot be read; it is as if there were none."""
         if data and not self.damaged:
-            self._reached = Reached(*_LAYOUT.unpack_from(data))
+            self._reached = HighWater(*_LAYOUT.unpack_from(data))
 
     @property
-    def reached(self) -> Reached:
+    def reached(self) -> HighWater:
         """As written last."""
         return self._reached
 
-    def rise(self, to: Reached) -> None:
+    def rise(self, to: HighWater) -> None:
         """That much is durable now; what is lower in it says nothing."""
         before = self._reached
         vote = to if to.vote_term > before.vote_term else before
-        after = Reached(max(to.index, before.index), max(to.term, before.term), vote.vote_term, vote.vote)
+        after = HighWater(max(to.index, before.index), max(to.term, before.term), vote.vote_term, vote.vote)
         if after != before:
             self._write(after)
 
@@ -87,7 +87,7 @@ class Mark:
             os.close(self._file)
             self._file = -1
 
-    def _write(self, reached: Reached) -> None:
+    def _write(self, reached: HighWater) -> None:
         data = _LAYOUT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
         data += _CRC.pack(zlib.crc32(data))
         if os.pwrite(self._file, data, 0) != SIZE:

@@ -92,7 +92,7 @@ class Snapshotter:
         """Go by another policy, from the next look on."""
         self._policy = policy
 
-    async def now_and_then(self) -> None:
+    async def run_periodically(self) -> None:
         """Take one whenever the policy says so. Until cancelled."""
         while True:
             await sleep(self._random.uniform(self._policy.interval_s, 2 * self._policy.interval_s))

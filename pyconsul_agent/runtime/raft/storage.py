@@ -30,7 +30,7 @@ from pyconsul_agent.runtime.raft.log_file import (
     storage_errors,
     transaction,
 )
-from pyconsul_agent.runtime.raft.log_mark import Mark, Reached, reached
+from pyconsul_agent.runtime.raft.log_mark import HighWater, Mark, reached
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, SnapshotSink, SnapshotSource, sync_directory
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
@@ -180,7 +180,7 @@ class SqliteRaftStorage:
                 with storage_errors(self._commit):
                     insert(writer, entries)
                     if entries:
-                        mark.rise(Reached(entries[-1].index))
+                        mark.rise(HighWater(entries[-1].index))
                 return
             with storage_errors(self._commit):
                 if clear_log or truncate_from is not None:
@@ -208,7 +208,7 @@ class SqliteRaftStorage:
                     writer.execute("DELETE FROM log WHERE idx <= ?", (compact_to,))
             with storage_errors(self._commit):
                 last = entries[-1].index if entries else 0
-                mark.rise(Reached(last) if hard_state is None else _reached(last, hard_state))
+                mark.rise(HighWater(last) if hard_state is None else _reached(last, hard_state))
 
         await self._exclusively(work)
 
@@ -437,7 +437,7 @@ class SqliteRaftStorage:
                 writer.execute("DELETE FROM log")
 
 
-def _reached(index: int, state: HardState) -> Reached:
+def _reached(index: int, state: HardState) -> HighWater:
     return reached(index, state.term, state.vote_term, state.voted_for)
 
 

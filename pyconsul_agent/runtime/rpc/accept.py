@@ -20,7 +20,7 @@ from pyconsul_agent.env.tls_stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, N
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
-from pyconsul_agent.telemetry.log_limits import SparingLog
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.netrpc import FirstByte
 from pyconsul_agent.wire.spiffe import is_of_connect
 
@@ -57,7 +57,7 @@ class Acceptor:
         self._tls = tls
         self._log = log
         self._clock = clock
-        self._sparing = SparingLog(clock.monotonic)
+        self._throttled = ThrottledLog(clock.monotonic)
         self._plain_hosts: set[str] = set()
         self._plain_since = 0.0
         self._datacenter = datacenter
@@ -185,4 +185,4 @@ class Acceptor:
         return False
 
     def _refused(self, message: str, **pairs: object) -> None:
-        self._sparing.say(self._log.error, message, **pairs)
+        self._throttled.say(self._log.error, message, **pairs)

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.short_lived_cache import Recent
+from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 from pyconsul_agent.record import fill
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack
@@ -51,7 +51,7 @@ class EqualReplies:
     """Replies to blocking queries, by their bytes: one change answers the calls of many tokens at the same time."""
 
     def __init__(self) -> None:
-        self._replies = Recent[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
+        self._replies = ShortLivedCache[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
 
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """The reply `data` to `request`, in slices if it is large. Raises DecodeError."""

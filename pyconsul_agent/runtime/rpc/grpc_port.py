@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX
-from pyconsul_agent.telemetry.log_limits import SparingLog
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
@@ -35,12 +35,12 @@ class GRPCPort:
     def __init__(self, net: Net, clock: Clock, log: Log, make_server: Callable[[], GRPCServer]) -> None:
         self._net = net
         self._log = log
-        self._sparing = SparingLog(clock.monotonic)
+        self._throttled = ThrottledLog(clock.monotonic)
         self._make_server = make_server
         self._server: GRPCServer | None = None
         self._listeners: list[Listener] = []
         self._connections = TaskOwner(log)
-        self._shares = Shares(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self._shares = PeerQuotas(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -53,7 +53,7 @@ class GRPCPort:
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             address = peer_of(writer)[0]
             if not self._shares.take(address):
-                self._sparing.say(self._log.warn, "gRPC connection limit reached", peer=address)
+                self._throttled.say(self._log.warn, "gRPC connection limit reached", peer=address)
                 writer.transport.abort()
                 return
             task = self._connections.start_task(self._serve(reader, writer, tls), "gRPC connection")
@@ -87,7 +87,7 @@ class GRPCPort:
         except (ConnectionLost, ConnectionResetError) as error:
             self._log.debug("gRPC connection lost", peer=name, error=str(error))
         except (DecodeError, OSError) as error:
-            self._sparing.say(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
+            self._throttled.say(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
 
 
 async def _handshake(

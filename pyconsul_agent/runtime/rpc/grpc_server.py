@@ -16,7 +16,7 @@ from h2.exceptions import ProtocolError
 
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.http2 import HTTP2Connection, text_headers
@@ -62,7 +62,7 @@ class GRPCServer:
         self.methods = methods
         self.duplex = duplex or {}
         self.unary = unary or {}
-        self.shares = Shares(calls_max)
+        self.shares = PeerQuotas(calls_max)
 
     @property
     def calls(self) -> int:

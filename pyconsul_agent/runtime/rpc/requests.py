@@ -7,7 +7,7 @@ from typing import Protocol
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.record import Record
@@ -51,7 +51,7 @@ class Requests:
     def __init__(self, limits: RPCLimits, log: Log) -> None:
         self.limits = limits
         self.log = log
-        self.streams = Shares(limits.streams_max)
+        self.streams = PeerQuotas(limits.streams_max)
         self._incomplete_bytes = 0
 
     async def serve_all(

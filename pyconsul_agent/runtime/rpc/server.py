@@ -14,7 +14,7 @@ from functools import partial
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
@@ -75,7 +75,7 @@ class RPCServer:
         self._tasks = TaskOwner(log)
         self._listener: Listener | None = None
         self._limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
-        self._connections = Shares(self._limits.connections_max, self._limits.connections_per_client_max)
+        self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
         self._requests = Requests(self._limits, log)
 
     @property

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.server.acl.http_client import Web
+from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, Admit
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.protocols import Remote
@@ -10,7 +10,7 @@ from pyconsul_agent.server.protocols import Remote
 __all__ = ["Admit", "access_control"]
 
 
-def access_control(core: Core, remote: Remote, web: Web | None) -> AccessControl:
+def access_control(core: Core, remote: Remote, web: HTTPClient | None) -> AccessControl:
     """`remote` makes calls of this server's own."""
     settings = core.config.acl
     if settings is None:

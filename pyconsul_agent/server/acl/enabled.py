@@ -12,7 +12,7 @@ from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.serf.consul import ACLS_OFF
 from pyconsul_agent.server.acl.guard import Guard
-from pyconsul_agent.server.acl.http_client import Web
+from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, Family
 from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.acl.resolver import Primary, ServerTokens, StoredLinks
@@ -24,7 +24,7 @@ from pyconsul_agent.server.directory import address_of
 from pyconsul_agent.server.endpoints.acl.legacy import LegacyACLs
 from pyconsul_agent.server.endpoints.acl.logins import AuthMethods, Logins
 from pyconsul_agent.server.endpoints.acl.policies import Policies
-from pyconsul_agent.server.endpoints.acl.resolving import Resolving
+from pyconsul_agent.server.endpoints.acl.resolving import TokenResolution
 from pyconsul_agent.server.endpoints.acl.roles import Roles
 from pyconsul_agent.server.endpoints.acl.shared import ACLParts, Place
 from pyconsul_agent.server.endpoints.acl.tokens import Tokens
@@ -34,7 +34,7 @@ from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.acl_requests import ACLReplicationStatus
 
 
-def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> AccessControl:
+def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) -> AccessControl:
     """See `control.access_control`."""
     config, env, log, store, raft = core.config, core.env, core.log.named("acl"), core.store, core.raft
     primary = config.primary_datacenter or config.datacenter
@@ -82,7 +82,9 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
             Logins(parts, stored, validators),
             Policies(parts),
             Roles(parts),
-            Resolving(store, blocking, lambda: ACLReplicationStatus() if replication is None else replication.status),
+            TokenResolution(
+                store, blocking, lambda: ACLReplicationStatus() if replication is None else replication.status
+            ),
             LegacyACLs(parts),
         )
 
@@ -90,7 +92,7 @@ def enabled(core: Core, remote: Remote, web: Web, settings: ACLSettings) -> Acce
         tokens=tokens,
         basis=tokens.basis,
         guard=guard,
-        abroad=guard.abroad,
+        strip_local_token=guard.strip_local_token,
         admit=guard.admit,
         admit_large=guard.admit_large,
         default_allow=settings.default_allow,

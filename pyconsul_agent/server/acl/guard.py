@@ -39,7 +39,7 @@ _TOKENLESS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:boot
 
 
 class Guard:
-    """Enforces what methods declare. Implements `server.protocols.Guarding`."""
+    """Enforces what methods declare. Implements `server.protocols.EndpointGuard`."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Guard:
 
         return guarded
 
-    def abroad(self, request: Any) -> Any:
+    def strip_local_token(self, request: Any) -> Any:
         """A request as it may leave this datacenter: the secret of a token that is only good here stays."""
         secret = getattr(request, "token", "")
         return replace(request, token="") if secret and self._is_local(secret) else request

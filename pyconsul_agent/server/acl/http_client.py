@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 
-class Web(Protocol):
+class HTTPClient(Protocol):
     """Asks over HTTP. See `agent.outgoing.providers`."""
 
     async def __call__(self, url: str, *, ca_cert: str = "", bearer: str = "", body: bytes | None = None) -> bytes:

@@ -9,7 +9,7 @@ from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, Guarding, unguarded
+from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard, unguarded
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 
 
@@ -43,8 +43,8 @@ class AccessControl(Record):
     tokens: TokenResolver = Unrestricted()
     basis: Callable[[str], RightsBasis] = no_basis
     """What the rights of a secret follow from."""
-    guard: Guarding = unguarded
-    abroad: Callable[[Any], Any] = unchanged
+    guard: EndpointGuard = unguarded
+    strip_local_token: Callable[[Any], Any] = unchanged
     """What a request becomes that goes to another datacenter."""
     admit: Admit = everybody
     """Judges callers of what does not go through the dispatcher."""

@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 class StoredLinks(NamedTuple):
-    """The roles and policies in a server's tables. Implements `token_source.Copies`."""
+    """The roles and policies in a server's tables. Implements `token_source.ReplicatedACLs`."""
 
     store: Store
 

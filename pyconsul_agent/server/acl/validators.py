@@ -12,7 +12,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError, RPCError
-from pyconsul_agent.server.acl.http_client import Web
+from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.structs.acl import ACLAuthMethod
 from pyconsul_agent.structs.acl_logins import JWTConfig, KubernetesConfig, KubernetesFields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
@@ -45,7 +45,7 @@ class Validator(Protocol):
 class Validators:
     """Makes and caches the validator of each auth method."""
 
-    def __init__(self, web: Web, clock: Clock) -> None:
+    def __init__(self, web: HTTPClient, clock: Clock) -> None:
         self._web = web
         self._clock = clock
         self._kept = BoundedCache[str, tuple[ACLAuthMethod, Validator]](KEPT_MAX)
@@ -73,7 +73,7 @@ class Validators:
 class JWTValidator:
     """For tokens that somebody else signs: with keys of the configuration, or with keys that are published."""
 
-    def __init__(self, config: JWTConfig, web: Web, clock: Clock) -> None:
+    def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
         """Raises ValueError."""
         jwt.check(config)
         self._config = config
@@ -111,19 +111,19 @@ class JWTValidator:
         jwt.check_claims(self._config, claims, self._clock.wall_ns() / NANOSECONDS_PER_SECOND)
         return jwt.identity(self._config, claims)
 
-    async def _is_vouched_for(self, signed: jws.Signed) -> bool:
+    async def _is_vouched_for(self, signed: jws.SignedToken) -> bool:
         """Published keys may have been exchanged since they were fetched."""
         if self._published is None:
-            return signed.is_vouched_for(self._keys)
-        if signed.is_vouched_for(await self._published.keys(KEYS_AGE_MAX_S)):
+            return signed.is_signed_by(self._keys)
+        if signed.is_signed_by(await self._published.keys(KEYS_AGE_MAX_S)):
             return True
-        return signed.is_vouched_for(await self._published.keys(0))
+        return signed.is_signed_by(await self._published.keys(0))
 
 
 class PublishedKeys:
     """The keys behind an address, or behind a provider that tells the address (OpenID Connect Discovery)."""
 
-    def __init__(self, config: JWTConfig, web: Web, clock: Clock) -> None:
+    def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
         self._config = config
         self._web = web
         self._clock = clock
@@ -189,7 +189,7 @@ class PublishedKeys:
 class KubernetesValidator:
     """For service accounts, whose tokens the API server of their cluster reviews."""
 
-    def __init__(self, config: KubernetesConfig, web: Web) -> None:
+    def __init__(self, config: KubernetesConfig, web: HTTPClient) -> None:
         """Raises ValueError."""
         kubernetes.check(config)
         self._config = config

@@ -15,7 +15,7 @@ from pyconsul_agent.server.acl.view import NameView, View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import Near, check_filter, filtered, node_id_problem, propose
+from pyconsul_agent.server.endpoints.shared import DistanceSorter, check_filter, filtered, node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import catalog, gateway, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
@@ -179,7 +179,7 @@ class Catalog(StoreFamily):
         store: Store,
         proposer: Proposer,
         blocking: Blocking,
-        near: Near,
+        near: DistanceSorter,
         datacenters: Callable[[], list[str]],
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:

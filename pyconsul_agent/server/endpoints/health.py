@@ -11,7 +11,7 @@ from pyconsul_agent.server.acl.view import View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import wanted_tags
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import Near, filtered
+from pyconsul_agent.server.endpoints.shared import DistanceSorter, filtered
 from pyconsul_agent.server.protocols import Read
 from pyconsul_agent.state import health
 from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, has_tags, matches_meta
@@ -41,7 +41,7 @@ HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
 class Health(StoreFamily):
     """Reads checks by node, service or status, and instances with their checks."""
 
-    def __init__(self, store: Store, blocking: Blocking, near: Near) -> None:
+    def __init__(self, store: Store, blocking: Blocking, near: DistanceSorter) -> None:
         super().__init__(store, blocking)
         self._near = near
 

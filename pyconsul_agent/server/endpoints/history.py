@@ -17,7 +17,7 @@ from pyconsul_agent.server.dispatch import RESTORING
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.history.lifecycle import Keeper
+from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
 from pyconsul_agent.server.history.selection import Selection
@@ -57,7 +57,7 @@ class History:
 
     def __init__(
         self,
-        keeper: Keeper,
+        keeper: JournalLifecycle,
         store: Store,
         proposer: Proposer,
         blocking: Blocking,

@@ -9,7 +9,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import Family, StoreFamily, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.leader.server_health import Standing, health_reply, state_reply
+from pyconsul_agent.server.leader.server_health import ServerState, health_reply, state_reply
 from pyconsul_agent.server.protocols import Leadership, Membership, MemberView, Proposer
 from pyconsul_agent.state import system
 from pyconsul_agent.state.catalog import list_nodes
@@ -41,11 +41,15 @@ class AutopilotOperator(StoreFamily):
     """Autopilot's configuration, a single replicated row, and its judgment of the servers."""
 
     def __init__(
-        self, store: Store, proposer: Proposer, blocking: Blocking, standings: Callable[[], Mapping[str, Standing]]
+        self,
+        store: Store,
+        proposer: Proposer,
+        blocking: Blocking,
+        server_states: Callable[[], Mapping[str, ServerState]],
     ) -> None:
         super().__init__(store, blocking)
         self._proposer = proposer
-        self._standings = standings
+        self._server_states = server_states
 
     @serves(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> AutopilotConfig:
@@ -63,12 +67,12 @@ class AutopilotOperator(StoreFamily):
     @serves(methods.OPERATOR_SERVER_HEALTH)
     async def server_health(self, request: DCSpecificRequest) -> AutopilotHealthReply:
         """Each server's health. The dispatcher sees to it that a proven leader is asked, as only leaders judge."""
-        return health_reply(self._standings())
+        return health_reply(self._server_states())
 
     @serves(methods.OPERATOR_AUTOPILOT_STATE)
     async def state(self, request: DCSpecificRequest) -> AutopilotState:
         """All that autopilot knows; as `server_health`."""
-        return self._with_meta(state_reply(self._standings()))
+        return self._with_meta(state_reply(self._server_states()))
 
     def _with_meta(self, state: AutopilotState) -> AutopilotState:
         """The servers' metadata stands in the catalog."""
@@ -88,20 +92,20 @@ class RaftOperator(Family):
         leadership: Leadership,
         membership: Membership,
         members: MemberView,
-        standings: Callable[[], Mapping[str, Standing]] = dict,
+        server_states: Callable[[], Mapping[str, ServerState]] = dict,
         presented: Presented = REFERENCE,
     ) -> None:
         self._leadership = leadership
         self._membership = membership
         self._members = members
-        self._standings = standings
+        self._server_states = server_states
         self._presented = presented
 
     @serves(methods.OPERATOR_RAFT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:
         """The servers with their names; the index is 0, as raft 1.3 does not tell it."""
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
-        standings = self._standings() if self._presented.raft_last_index else {}
+        server_states = self._server_states() if self._presented.raft_last_index else {}
         servers = []
         for server in self._servers():
             member = tags.get(server.id)
@@ -113,7 +117,7 @@ class RaftOperator(Family):
                     leader=server.address == self._leadership.leader_address,
                     protocol_version=member.tags.get("raft_vsn", "unknown") if member else "unknown",
                     voter=server.suffrage == Suffrage.VOTER,
-                    last_index=standings[server.id].last_index if server.id in standings else 0,
+                    last_index=server_states[server.id].last_index if server.id in server_states else 0,
                 )
             )
         return RaftConfigurationResponse(servers=tuple(servers), index=0)

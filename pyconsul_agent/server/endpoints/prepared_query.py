@@ -17,7 +17,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import View, on_frozen_view, view_of
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import Near, propose
+from pyconsul_agent.server.endpoints.shared import DistanceSorter, propose
 from pyconsul_agent.server.protocols import Proposer, Remote
 from pyconsul_agent.state import health, prepared_query
 from pyconsul_agent.state.kv import find_session
@@ -131,7 +131,7 @@ class PreparedQueries(StoreFamily):
         store: Store,
         proposer: Proposer,
         blocking: Blocking,
-        near: Near,
+        near: DistanceSorter,
         *,
         datacenter: str,
         draw: random.Random,

@@ -54,7 +54,7 @@ def check_filter(text: str, form: type) -> None:
         raise RPCError(f"Failed to create boolean expression evaluator: {error}") from error
 
 
-class Near:
+class DistanceSorter:
     """Sorts rows by distance from the node that a request names as its source."""
 
     def __init__(self, store: Store, datacenter: str) -> None:

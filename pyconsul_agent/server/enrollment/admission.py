@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
 from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.enrollment.machine_list import Roll
+from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
@@ -51,7 +51,7 @@ class Admission(Family):
     def __init__(
         self,
         rows: Rows,
-        roll: Roll,
+        roll: MachineList,
         log: Log,
         *,
         now: Callable[[], int],

@@ -11,7 +11,7 @@ from itertools import islice
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, StorageError, reason_of
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
 from pyconsul_agent.server.enrollment.rows import Rows
@@ -32,10 +32,10 @@ KEYS_MAX = 256
 class Backups:
     """Saves into the folder `path`. With an `interval_s` of 0 it only keeps the key file."""
 
-    def __init__(self, core: Core, holdings: Holdings, *, path: str, interval_s: float, retain: int) -> None:
-        env, trust = core.env, holdings.trust
+    def __init__(self, core: Core, identity_store: IdentityStore, *, path: str, interval_s: float, retain: int) -> None:
+        env, trust = core.env, identity_store.trust
         self._core = core
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._interval_s = interval_s
         self._retain = retain
         self._log = core.log.named("backup")
@@ -44,7 +44,7 @@ class Backups:
         self._rows = Rows(core.store, core.raft, trust.cluster)
         # A new or a restored cluster is another owner, so its state pushes out no backup of the earlier one.
         lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
-        self._folder = BackupFolder(env.files, path, f"{holdings.identity.name}-{lineage}")
+        self._folder = BackupFolder(env.files, path, f"{identity_store.identity.name}-{lineage}")
         self._began = self._now()
         self._saved_at: float | None = None
         self._keys: list[bytes] = []
@@ -83,7 +83,7 @@ class Backups:
             if before:
                 self._log.warn(f"a server's removal has replaced the backups' key: copy {KEY_FILE} again")
         if not self._interval_s:
-            await self._holdings.changed.until(lambda: self._key() != key)
+            await self._identity_store.changed.until(lambda: self._key() != key)
             return
         if not self._generation:
             await self._take_over()
@@ -91,7 +91,7 @@ class Backups:
         await sleep(max(due - self._now(), 0))
         if self._saved_at is not None:
             due = self._saved_at + self._interval_s
-        await self._holdings.changed.until(lambda: self._key() != key or self._is_outdated(), due)
+        await self._identity_store.changed.until(lambda: self._key() != key or self._is_outdated(), due)
         if self._key() != key:
             return
         try:
@@ -105,12 +105,12 @@ class Backups:
 
     def _is_outdated(self) -> bool:
         """Machines return only to a backup that has their CA, so each rotation and removal is followed by one."""
-        trust = self._holdings.trust
+        trust = self._identity_store.trust
         return trust.generation > self._generation and not trust.stage
 
     def _key(self) -> bytes:
         """The key follows from the seed of the tokens, which only the removal of a server replaces."""
-        return hmac.digest(self._holdings.trust.seeds[-1].encode(), b"backup", "sha256")
+        return hmac.digest(self._identity_store.trust.seeds[-1].encode(), b"backup", "sha256")
 
     def _store_key(self, key: bytes) -> list[bytes]:
         """Put it first in the key file, before those of earlier backups."""
@@ -127,7 +127,7 @@ class Backups:
 
     async def _take_over(self) -> None:
         """Go on from the newest backup of an earlier run if it is whole, so that restarts save no further ones."""
-        now, generation = self._holdings.now, self._holdings.trust.generation
+        now, generation = self._identity_store.now, self._identity_store.trust.generation
         for time in (await self._worker(lambda: self._folder.times(now)))[-1:]:
             try:
                 await self._carry_out(self._folder.verifying(self._folder.path_at(time), self._keys[:1]))
@@ -151,12 +151,12 @@ class Backups:
             while not (
                 raft.settled
                 and raft.applied_index >= wanted
-                and self._rows.trust().generation >= self._holdings.trust.generation
+                and self._rows.trust().generation >= self._identity_store.trust.generation
             ):
                 await sleep(CATCH_UP_LOOK_S)
 
     async def _save(self, key: bytes) -> None:
-        folder, began, time = self._folder, self._now(), self._holdings.now
+        folder, began, time = self._folder, self._now(), self._identity_store.now
         generation = self._rows.trust().generation
         await self._worker(lambda: folder.prepare(self._state_bytes))
         source = await self._core.raft.open_snapshot()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.enrollment.machine_list import Roll
+from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.stages import rotation_due, secrets_digest
 from pyconsul_agent.structs import enrollment
@@ -32,7 +32,7 @@ class Issuer(Family):
     """`servers` tells the gossip addresses of the living servers."""
 
     def __init__(
-        self, rows: Rows, roll: Roll, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
+        self, rows: Rows, roll: MachineList, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
     ) -> None:
         self._rows = rows
         self._roll = roll

@@ -11,7 +11,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.server.enrollment.admission import REMOVED
 from pyconsul_agent.server.enrollment.rows import Rows
@@ -35,12 +35,12 @@ REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
 BEHIND = "this server has not caught up with the cluster yet"
 
 
-class Granting:
+class GrantService:
     """Implements `RPCService`; `others` answers the methods that are not enrollment's."""
 
     def __init__(
         self,
-        holdings: Holdings,
+        identity_store: IdentityStore,
         rows: Rows,
         remote: Remote,
         clock: Clock,
@@ -50,7 +50,7 @@ class Granting:
         has_leader: Callable[[], bool],
         before_return: Callable[[], Awaitable[None]],
     ) -> None:
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._rows = rows
         self._remote = remote
         self._clock = clock
@@ -62,11 +62,11 @@ class Granting:
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Answer a call. Raises RPCError."""
         if method_name == GREET.name:
-            trust = self._holdings.trust
+            trust = self._identity_store.trust
             return msgpack.encode(
                 Greeting(
                     succession=trust.succession,
-                    now=self._holdings.now,
+                    now=self._identity_store.now,
                     begins=trust.begins,
                     restored=trust.restored,
                     has_leader=self._has_leader(),
@@ -78,7 +78,7 @@ class Granting:
             raise RPCError(f"the request is longer than {REQUEST_BYTES_MAX} bytes")
         try:
             request = msgpack.decode(GrantRequest, body)
-            key = certificates.proven_key(request.csr, self._holdings.fingerprint)
+            key = certificates.proven_key(request.csr, self._identity_store.fingerprint)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from None
         except ValueError as error:
@@ -86,7 +86,7 @@ class Granting:
         return msgpack.encode(await self._reply(request, key))
 
     async def _reply(self, request: GrantRequest, key: PublicKey) -> GrantReply:
-        own, fingerprint = self._holdings, certificates.fingerprint(key)
+        own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
             return REMOVED
         if 0 < request.generation < own.trust.restored:
@@ -123,7 +123,7 @@ class Granting:
 
     def _role(self, name: str, fingerprint: str) -> str:
         """Empty for an unknown key. Servers are known by the file, so that they find together without a quorum."""
-        trust = self._holdings.trust
+        trust = self._identity_store.trust
         if fingerprint in trust.servers:
             return SERVER
         machine = self._rows.machine(name)

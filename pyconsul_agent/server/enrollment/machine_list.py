@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.enrollment.rows import Row, Rows
 from pyconsul_agent.server.enrollment.stages import secrets_digest
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
@@ -15,14 +15,14 @@ from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.structs.enrollment import SERVER, SHUT, Machine, Trust
 
 
-class Roll:
+class MachineList:
     """Everything here raises RPCError or RaftError when this server does not lead."""
 
-    def __init__(self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, holdings: Holdings) -> None:
+    def __init__(self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, identity_store: IdentityStore) -> None:
         self._rows = rows
         self._tokens = tokens
         self._proposer = proposer
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._lock = asyncio.Lock()
         self._completed = (-1, -1)
         self._published = Trust()
@@ -52,7 +52,7 @@ class Roll:
     async def _complete(self) -> None:
         if self.is_complete:
             return
-        rows, own = self._rows, self._holdings
+        rows, own = self._rows, self._identity_store
         if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for prepared in own.identity.join_tokens if own.identity.founding else ():
@@ -76,7 +76,7 @@ class Roll:
 
     async def _end_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Credentials end when the replacement of a secret in them begins."""
-        now = self._holdings.now
+        now = self._identity_store.now
         for each in machines:
             if each.ends > now and each.holds != secrets_digest(trust, each.role):
                 await self._rows.put(replace(each, ends=now))

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.identity_store import Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment import stages
-from pyconsul_agent.server.enrollment.machine_list import Roll
+from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
 from pyconsul_agent.state.table import fold
@@ -38,7 +38,9 @@ FORGOTTEN_LOOK_S = 0.2
 class Rotation(Family):
     """Everything here is the leader's. `is_ready`: whether it has applied all that was committed before."""
 
-    def __init__(self, core: Core, rows: Rows, roll: Roll, holdings: Holdings, is_ready: Callable[[], bool]) -> None:
+    def __init__(
+        self, core: Core, rows: Rows, roll: MachineList, identity_store: IdentityStore, is_ready: Callable[[], bool]
+    ) -> None:
         self._raft = core.raft
         self._lan = core.lan
         self._store = core.store
@@ -47,7 +49,7 @@ class Rotation(Family):
         self._log = core.log.named("enrollment")
         self._rows = rows
         self._roll = roll
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
         """Term and generation, since when they last, and when the CA is to be replaced."""
@@ -69,7 +71,7 @@ class Rotation(Family):
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
                 if trust.removal:
                     raise RPCError("a removal is under way: repeat this when it has ended")
-                now, token_bytes = self._holdings.now, self._env.token_bytes
+                now, token_bytes = self._identity_store.now, self._env.token_bytes
                 await self._roll.publish(stages.with_new(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._progress()
 
@@ -77,7 +79,7 @@ class Rotation(Family):
     async def remove(self, request: OperatorRequest) -> Progress:
         """Begin the removal of a machine, unless that is under way."""
         async with self._roll.changing() as trust:
-            good = [each.id for each in self._rows.join_tokens() if each.ends > self._holdings.now]
+            good = [each.id for each in self._rows.join_tokens() if each.ends > self._identity_store.now]
             if (machine := self._rows.machine(request.subject)) is not None:
                 shut = stages.with_removed(trust, machine)
                 if machine.role == SERVER:
@@ -101,7 +103,7 @@ class Rotation(Family):
             following = (each for each in self._progress().machines if each.is_alive and not each.ends)
             if not is_late and not all(each.is_current for each in following):
                 return
-        elif self._holdings.now < due:
+        elif self._identity_store.now < due:
             return
         if trust.stage == DROP:  # only now a removed machine cannot contradict
             for name in trust.leaving:
@@ -120,7 +122,7 @@ class Rotation(Family):
                 await self._forget(member.name)
 
     async def _publish_following(self, trust: Trust) -> None:
-        now, token_bytes = self._holdings.now, self._env.token_bytes
+        now, token_bytes = self._identity_store.now, self._env.token_bytes
         if trust.stage:
             following = stages.following(trust, now, token_bytes)
         else:
@@ -154,7 +156,7 @@ class Rotation(Family):
         others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
         if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
             raise RPCError(f"without {machine.name} there would be no quorum: add a server, or remove dead ones first")
-        if machine.fingerprint == self._holdings.fingerprint:
+        if machine.fingerprint == self._identity_store.fingerprint:
             await self._raft.transfer_leadership()
             raise NoLeader  # the call goes on to the next one
         for id_ in its:
@@ -166,7 +168,9 @@ class Rotation(Family):
 
     def _is_current(self, machine: Machine, trust: Trust) -> bool:
         if machine.ends:
-            return machine.ends > self._holdings.now and machine.holds == stages.secrets_digest(trust, machine.role)
+            return machine.ends > self._identity_store.now and machine.holds == stages.secrets_digest(
+                trust, machine.role
+            )
         return generation_of(self._lan.member(machine.name)) >= trust.generation
 
     def _progress(self, *, with_tokens: bool = False) -> Progress:

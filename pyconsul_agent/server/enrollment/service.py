@@ -9,15 +9,15 @@ from pyconsul_agent.errors import RPCError, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
-from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, Holdings
+from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, IdentityStore
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.server.enrollment.credentials import Issuer
-from pyconsul_agent.server.enrollment.granting import Granting
-from pyconsul_agent.server.enrollment.machine_list import Roll
+from pyconsul_agent.server.enrollment.granting import GrantService
+from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
@@ -25,7 +25,7 @@ from pyconsul_agent.server.protocols import Endpoint, Remote
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, SERVER, AdmitRequest
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Lifetime
-from pyconsul_agent.telemetry.log_limits import SparingLog
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 LOOK_S = 0.2
 LOOKS_PER_PRUNING = 25
@@ -34,7 +34,7 @@ CREDENTIALS_WARNED_S = 28 * 86400
 
 
 class EnrollmentService:
-    """Implements `server.protocols.Enrolling`. `lifetime_s` is that of the certificates that this server signs.
+    """Implements `server.protocols.ServerEnrollment`. `lifetime_s` is that of the certificates that this server signs.
 
     `before_return` may refuse a machine that comes from before a restore.
     """
@@ -44,25 +44,27 @@ class EnrollmentService:
         core: Core,
         remote: Remote,
         is_ready: Callable[[], bool],
-        holdings: Holdings,
+        identity_store: IdentityStore,
         lifetime_s: int,
         before_return: Callable[[], Awaitable[None]],
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
         self._core = core
         self._remote = remote
-        self._holdings = holdings
+        self._identity_store = identity_store
         self._lifetime_s = lifetime_s
         self._before_return = before_return
-        self._sparing = SparingLog(env.clock.monotonic)
+        self._throttled = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
-        self._rows = rows = Rows(core.store, core.raft, holdings.trust.cluster)
-        self._roll = Roll(rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, holdings)
-        self._admission = Admission(
-            rows, self._roll, self._log, now=lambda: holdings.now, token_bytes=env.token_bytes, is_ready=is_ready
+        self._rows = rows = Rows(core.store, core.raft, identity_store.trust.cluster)
+        self._roll = MachineList(
+            rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, identity_store
         )
-        self._rotation = Rotation(core, rows, self._roll, holdings, is_ready)
-        self._issuer = Issuer(rows, self._roll, now=lambda: holdings.now, servers=self._gossip_addresses)
+        self._admission = Admission(
+            rows, self._roll, self._log, now=lambda: identity_store.now, token_bytes=env.token_bytes, is_ready=is_ready
+        )
+        self._rotation = Rotation(core, rows, self._roll, identity_store, is_ready)
+        self._issuer = Issuer(rows, self._roll, now=lambda: identity_store.now, servers=self._gossip_addresses)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     def is_client(self, fingerprint: str) -> bool:
@@ -73,11 +75,11 @@ class EnrollmentService:
         return fingerprint in self._clients[1]
 
     def endpoints(self) -> list[Endpoint]:
-        """See `Enrolling`."""
+        """See `ServerEnrollment`."""
         return [*self._admission.endpoints(), *self._rotation.endpoints(), *self._issuer.endpoints()]
 
     def lifetimes(self) -> Iterator[Lifetime]:
-        """See `Enrolling`."""
+        """See `ServerEnrollment`."""
         for each in self._rows.machines():
             if each.ends:
                 yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)
@@ -87,10 +89,10 @@ class EnrollmentService:
         return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
 
     def anonymous(self, others: RPCService) -> RPCService:
-        """See `Enrolling`."""
+        """See `ServerEnrollment`."""
         clock = self._core.env.clock
-        return Granting(
-            self._holdings,
+        return GrantService(
+            self._identity_store,
             self._rows,
             self._remote,
             clock,
@@ -101,7 +103,7 @@ class EnrollmentService:
         )
 
     def refuses(self, member: Member) -> bool:
-        """See `Enrolling`. Any holder of the gossip key can show a server's tags."""
+        """See `ServerEnrollment`. Any holder of the gossip key can show a server's tags."""
         if member.name in self._rows.trust().leaving:
             return True
         if parse_server(member) is None:
@@ -110,12 +112,12 @@ class EnrollmentService:
         return machine is None or machine.role != SERVER
 
     async def establish(self) -> None:
-        """See `Enrolling`."""
+        """See `ServerEnrollment`."""
         async with self._roll.changing():
             return
 
     async def lead(self) -> None:
-        """See `Enrolling`."""
+        """See `ServerEnrollment`."""
         while True:
             for _ in range(LOOKS_PER_PRUNING):
                 await sleep(LOOK_S)
@@ -126,7 +128,7 @@ class EnrollmentService:
 
     async def follow(self) -> None:
         """Until cancelled: take over each generation from the state, and renew this server's certificate."""
-        own = self._holdings
+        own = self._identity_store
         while True:
             stated = self._rows.trust()
             if stated.generation > own.trust.generation and self._core.raft.settled:
@@ -145,12 +147,12 @@ class EnrollmentService:
             await sleep(ASK_OTHERS_S)
             if not self._core.raft.leader_address:
                 await ask_others()
-            elif self._rows.trust().generation and self._rows.machine(self._holdings.identity.name) is None:
+            elif self._rows.trust().generation and self._rows.machine(self._identity_store.identity.name) is None:
                 await self._ask_for_row()
 
     async def _ask_for_row(self) -> None:
         """After the restore of a snapshot that is older than this server."""
-        own = self._holdings
+        own = self._identity_store
         asked = AdmitRequest(
             name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.identity.grant.agent_token
         )
@@ -159,16 +161,16 @@ class EnrollmentService:
         except RPCError as error:
             problem = str(error)
         if problem:
-            self._sparing.say(self._log.warn, "this server is not among the enrolled machines", error=problem)
+            self._throttled.say(self._log.warn, "this server is not among the enrolled machines", error=problem)
 
     async def _write_admin_token(self) -> None:
-        secret, env = token_secret(self._holdings.trust.seeds[-1], ADMIN), self._core.env
+        secret, env = token_secret(self._identity_store.trust.seeds[-1], ADMIN), self._core.env
         if secret == self._admin_token:
             return
         path = f"{self._core.config.data_dir}/{ADMIN_FILE}"
         try:
             await env.blocking(lambda: env.files.write_atomic(path, f"{secret}\n".encode()))
         except OSError as error:
-            self._sparing.say(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
+            self._throttled.say(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
         else:
             self._admin_token = secret

@@ -30,7 +30,7 @@ Ask = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
 """Calls the server with this ID. Raises ConsulError."""
 
 
-class Keeper:
+class JournalLifecycle:
     """Starts and stops raft together with the journal, if the configuration wants one."""
 
     def __init__(

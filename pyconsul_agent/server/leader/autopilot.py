@@ -24,7 +24,7 @@ from pyconsul_agent.server.leader.server_health import (
     LeaderPosition,
     Moment,
     Removals,
-    Standing,
+    ServerState,
     judge,
     promotable,
     removable,
@@ -86,15 +86,15 @@ class Autopilot:
         self._force_leave = force_leave
         self._config = config
         self._has_sessions = has_sessions
-        self._standings: dict[str, Standing] = {}
+        self._server_states: dict[str, ServerState] = {}
         self._errors: dict[str, str] = {}
         self._running_since = 0.0
         self._wake = asyncio.Event()
 
     @property
-    def standings(self) -> Mapping[str, Standing]:
+    def server_states(self) -> Mapping[str, ServerState]:
         """The last judgment by server id; empty while not leading."""
-        return self._standings
+        return self._server_states
 
     def server_added(self) -> None:
         """A server joined: look for dead ones soon."""
@@ -105,7 +105,7 @@ class Autopilot:
 
         compat: Consul promotes every 10 s. Who comes back after a leave shall soon be able to stand in for others.
         """
-        self._standings = {}
+        self._server_states = {}
         self._running_since = self._clock.monotonic()
         next_search = self._running_since + REMOVAL_INTERVAL_S
         try:
@@ -118,10 +118,10 @@ class Autopilot:
                     await self._act(self._remove_dead)
                 await sleep(STATE_INTERVAL_S)
         finally:
-            self._standings = {}
+            self._server_states = {}
 
     async def _judge(self) -> dict[str, ServerInfo]:
-        """Ask all servers and renew their standings. Returns those that answered, by id."""
+        """Ask all servers and renew their states. Returns those that answered, by id."""
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
         present = [server.id for server in configuration.servers or () if server.id in known]
@@ -129,8 +129,8 @@ class Autopilot:
         self._errors = {}
         answers = await asyncio.gather(*(self._stats(known[server_id]) for server_id in present))
         fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
-        config, before = self._config(), self._standings
-        self._standings = judge(configuration, known, fetched, leader, config, self._now(), before, self._errors)
+        config, before = self._config(), self._server_states
+        self._server_states = judge(configuration, known, fetched, leader, config, self._now(), before, self._errors)
         return {server_id: known[server_id] for server_id in fetched}
 
     def _now(self) -> Moment:
@@ -160,16 +160,16 @@ class Autopilot:
     async def _promote(self, answered: Mapping[str, ServerInfo]) -> None:
         """Give votes only to servers that answer right now: a vote counts at once, so a silent one can cost the quorum.
 
-        A standing is not enough: a round takes as long as its slowest server.
+        A stored state is not enough: a round takes as long as its slowest server.
         """
         now = self._clock.monotonic()
-        for server_id in promotable(self._standings.values(), self._config(), now, self._running_since):
+        for server_id in promotable(self._server_states.values(), self._config(), now, self._running_since):
             if server_id not in answered or await self._stats(answered[server_id]) is None:
                 continue
-            server = self._standings[server_id]
+            server = self._server_states[server_id]
             self._log.info("Promoting server", id=server_id, address=server.address, name=server.name)
             await self._membership.add_voter(server_id, server.address)
-            self._standings[server_id] = replace(server, role=VOTER)
+            self._server_states[server_id] = replace(server, role=VOTER)
             self._wake.set()  # beside a dead voter, the new one has only raised the quorum
 
     async def _quorum_answers(self) -> bool:

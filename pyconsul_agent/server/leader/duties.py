@@ -21,8 +21,8 @@ from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
-from pyconsul_agent.server.methods import Offered
-from pyconsul_agent.server.protocols import Enrolling, Proposer
+from pyconsul_agent.server.methods import ServerMethods
+from pyconsul_agent.server.protocols import Proposer, ServerEnrollment
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -58,10 +58,10 @@ def make_leader_loop(
     core: Core,
     autopilot: Autopilot,
     timers: SessionTimers,
-    methods: Offered,
+    methods: ServerMethods,
     access: AccessControl,
     on_ready: Callable[[], None],
-    enrolling: Enrolling | None = None,
+    enrolling: ServerEnrollment | None = None,
 ) -> LeaderLoop:
     """`on_ready` hears when a new leader may answer reads."""
     config, store, raft, log = core.config, core.store, core.raft, core.log
@@ -90,7 +90,7 @@ def make_leader_loop(
             features.establish,
             *access.establish,
             *([enrolling.establish] if enrolling else []),
-            *Establishment(store, raft, config, log, servers, connect.is_on).steps(),
+            *InitialWrites(store, raft, config, log, servers, connect.is_on).steps(),
             connect.establish,
         ),
         on_ready=on_ready,
@@ -125,7 +125,7 @@ async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
         await duty.look()
 
 
-class Establishment:
+class InitialWrites:
     """What must be written before a new leader answers reads: the first leader of a cluster writes most of it."""
 
     def __init__(

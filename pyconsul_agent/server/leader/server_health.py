@@ -50,7 +50,7 @@ class Moment(Record):
         return GoTime(whole, rest, 0)  # compat: of a server whose zone is UTC, not the -1 of Go's time.UTC
 
 
-class Standing(Record):
+class ServerState(Record):
     """A server of the raft configuration as last judged. `role` and `node_status` are raft-autopilot's words."""
 
     id: str
@@ -101,23 +101,23 @@ def judge(
     leader: LeaderPosition,
     config: AutopilotConfig,
     now: Moment,
-    before: Mapping[str, Standing],
+    before: Mapping[str, ServerState],
     errors: Mapping[str, str] | None = None,
-) -> dict[str, Standing]:
-    """The standing of every server of the configuration, by id.
+) -> dict[str, ServerState]:
+    """The state of every server of the configuration, by id.
 
     One that gossip does not know is `left`. `errors` says why servers did not answer.
     compat: one that did not answer this time is not healthy. Consul judges it by its last answer, for ever.
     """
-    standings = {}
+    server_states = {}
     for server in configuration.servers or ():
         info, stats = known.get(server.id), fetched.get(server.id)
-        standing = _judge_one(server, info, stats, leader, config, now, before.get(server.id))
-        if stats is None or standing.node_status != ALIVE:
-            why = "no answer" if standing.node_status == ALIVE else f"{standing.node_status} in gossip"
-            standing = replace(standing, silence=(errors or {}).get(server.id, why))
-        standings[server.id] = standing
-    return standings
+        state = _judge_one(server, info, stats, leader, config, now, before.get(server.id))
+        if stats is None or state.node_status != ALIVE:
+            why = "no answer" if state.node_status == ALIVE else f"{state.node_status} in gossip"
+            state = replace(state, silence=(errors or {}).get(server.id, why))
+        server_states[server.id] = state
+    return server_states
 
 
 def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
@@ -140,8 +140,8 @@ def _judge_one(
     leader: LeaderPosition,
     config: AutopilotConfig,
     now: Moment,
-    before: Standing | None,
-) -> Standing:
+    before: ServerState | None,
+) -> ServerState:
     last_contact, last_term, last_index = Duration(0), 0, 0
     if stats is not None:
         last_contact, last_term, last_index = contact(stats.last_contact), stats.last_term, stats.last_index
@@ -151,7 +151,7 @@ def _judge_one(
     lag = "" if stats is None else _lag(stats, leader, config)
     healthy = node_status == ALIVE and stats is not None and not lag
     unchanged = before is not None and before.healthy == healthy
-    return Standing(
+    return ServerState(
         id=server.id,
         address=server.address,
         role=LEADER if server.id == leader.id else _role(server.suffrage),
@@ -183,13 +183,13 @@ def _version(info: ServerInfo) -> str:
     return ".".join(str(part) for part in info.build)
 
 
-def failure_tolerance(servers: Iterable[Standing]) -> int:
+def failure_tolerance(servers: Iterable[ServerState]) -> int:
     """How many healthy voters may fail before the quorum is lost."""
     voters = [server for server in servers if server.has_vote]
     return max(0, sum(server.healthy for server in voters) - (len(voters) // 2 + 1))
 
 
-def promotable(servers: Iterable[Standing], config: AutopilotConfig, now: float, running_since: float) -> list[str]:
+def promotable(servers: Iterable[ServerState], config: AutopilotConfig, now: float, running_since: float) -> list[str]:
     """Ids of servers that have earned their vote."""
     needed = seconds(config.server_stabilization_time)
     if now - running_since < needed:
@@ -246,7 +246,7 @@ def removable(configuration: Configuration, servers: Mapping[str, ServerInfo], c
 # --- what operators are shown ---------------------------------------------------------------------------------------
 
 
-def health_reply(standings: Mapping[str, Standing]) -> AutopilotHealthReply:
+def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthReply:
     """`Operator.ServerHealth`; unhealthy and without servers before the first judgment."""
     servers = tuple(
         AutopilotServerHealth(
@@ -263,32 +263,32 @@ def health_reply(standings: Mapping[str, Standing]) -> AutopilotHealthReply:
             voter=server.has_vote,
             stable_since=server.stable_since.go_time,
         )
-        for server in standings.values()
+        for server in server_states.values()
     )
     return AutopilotHealthReply(
-        healthy=_all_healthy(standings),
-        failure_tolerance=failure_tolerance(standings.values()),
+        healthy=_all_healthy(server_states),
+        failure_tolerance=failure_tolerance(server_states.values()),
         servers=servers or None,
     )
 
 
-def state_reply(standings: Mapping[str, Standing]) -> AutopilotState:
+def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
     """`Operator.AutopilotState`."""
-    voters = sorted((server for server in standings.values() if server.has_vote), key=cmp_to_key(_compare))
+    voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare))
     return AutopilotState(
-        healthy=_all_healthy(standings),
-        failure_tolerance=failure_tolerance(standings.values()),
-        servers={server.id: _server_state(server) for server in standings.values()} or None,
-        leader=next((server.id for server in standings.values() if server.role == LEADER), ""),
+        healthy=_all_healthy(server_states),
+        failure_tolerance=failure_tolerance(server_states.values()),
+        servers={server.id: _server_state(server) for server in server_states.values()} or None,
+        leader=next((server.id for server in server_states.values() if server.role == LEADER), ""),
         voters=tuple(server.id for server in voters) or None,
     )
 
 
-def _all_healthy(standings: Mapping[str, Standing]) -> bool:
-    return bool(standings) and all(server.healthy for server in standings.values())
+def _all_healthy(server_states: Mapping[str, ServerState]) -> bool:
+    return bool(server_states) and all(server.healthy for server in server_states.values())
 
 
-def _server_state(server: Standing) -> AutopilotServerState:
+def _server_state(server: ServerState) -> AutopilotServerState:
     return AutopilotServerState(
         server=AutopilotServer(
             id=server.id,
@@ -308,7 +308,7 @@ def _server_state(server: Standing) -> AutopilotServerState:
     )
 
 
-def _compare(one: Standing, other: Standing) -> int:
+def _compare(one: ServerState, other: ServerState) -> int:
     """The leader first, then healthy ones, of those the longest stable ones; of unhealthy ones the freshest."""
     if LEADER in (one.role, other.role):
         return -1 if one.role == LEADER else 1

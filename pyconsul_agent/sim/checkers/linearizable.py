@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.sim.history import History, Operation, Truth, Violation
+from pyconsul_agent.sim.history import AppliedLog, History, Operation, Violation
 
 REGISTER_OPERATIONS = ("set", "cas", "delete", "delete-cas")
 
@@ -22,7 +22,7 @@ class Version(Record):
     value: str | None
 
 
-def versions_of(truth: Truth) -> dict[str, list[Version]]:
+def versions_of(truth: AppliedLog) -> dict[str, list[Version]]:
     """Each key's history, replayed by a model of a few lines. Raises Violation where the state machine disagrees.
 
     Keys that were ever locked are left out: what sessions do to them is not in their own entries.
@@ -50,7 +50,7 @@ def versions_of(truth: Truth) -> dict[str, list[Version]]:
     return {key: history for key, history in versions.items() if key not in locked}
 
 
-def check(history: History, truth: Truth) -> None:
+def check(history: History, truth: AppliedLog) -> None:
     """Raises Violation."""
     versions = versions_of(truth)
     made = {

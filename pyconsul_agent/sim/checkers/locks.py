@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.record import MutableRecord
-from pyconsul_agent.sim.history import History, Truth, Violation
+from pyconsul_agent.sim.history import AppliedLog, History, Violation
 from pyconsul_agent.structs.requests import KVSRequest
 
 TTL_SLACK_S = 0.001
@@ -13,13 +13,13 @@ class _Lock(MutableRecord):
     holder: str = ""
 
 
-def check(history: History, truth: Truth) -> None:
+def check(history: History, truth: AppliedLog) -> None:
     """Raises Violation."""
     _check_holders(truth)
     _check_fencing(history)
 
 
-def _check_holders(truth: Truth) -> None:
+def _check_holders(truth: AppliedLog) -> None:
     ended: dict[str, int] = {}
     for index, _, change in truth.session_writes():
         if change.op == "destroy":
@@ -69,7 +69,7 @@ def _check_fencing(history: History) -> None:
         newest.setdefault(operation.key, []).append((operation.end, operation.index, operation.lock_index))
 
 
-def check_sessions(history: History, truth: Truth, *, ttl_s: float) -> None:
+def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None:
     """A session that nobody destroyed is not ended by its TTL before that is over. Raises Violation."""
     touched: dict[str, float] = {}
     for operation in history.operations:

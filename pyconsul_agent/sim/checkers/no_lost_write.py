@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.sim.history import Applied, History, Operation, Truth, Violation
+from pyconsul_agent.sim.history import Applied, AppliedLog, History, Operation, Violation
 
 VERBS = {"put": "set", "cas": "cas", "acquire": "lock", "release": "unlock"}
 
 
-def check(history: History, truth: Truth) -> None:
+def check(history: History, truth: AppliedLog) -> None:
     """Raises Violation."""
     written: dict[str, list[Applied]] = {}
     for _, applied, request in truth.key_writes():
@@ -32,7 +32,7 @@ def _check_write(operation: Operation, found: list[Applied]) -> None:
         raise Violation(f"I10 refused write was done: {operation} at index {done[0].index}")
 
 
-def _check_deletes(history: History, truth: Truth) -> None:
+def _check_deletes(history: History, truth: AppliedLog) -> None:
     """Deletes carry no value: each acknowledged one needs an entry of its own in its interval."""
     entries: dict[str, list[int]] = {}
     for index, _, request in truth.key_writes():

@@ -24,7 +24,7 @@ from pyconsul_agent.raft.types import (
     Role,
 )
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.sim.raft.invariants import Judge, Machine, Node, require
+from pyconsul_agent.sim.raft.invariants import InvariantChecker, Machine, Node, require
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     Configuration,
@@ -35,7 +35,7 @@ from pyconsul_agent.structs.raft import (
 )
 
 
-class Weather(Record, kw_only=True):
+class FaultRates(Record, kw_only=True):
     """How bad a run is. Probabilities per message or per second of virtual time."""
 
     loss: float = 0.02
@@ -54,7 +54,7 @@ class Weather(Record, kw_only=True):
     writes: float = 20.0
 
 
-FAIR = Weather()
+FAIR = FaultRates()
 
 
 START_S = 100.0
@@ -73,7 +73,7 @@ class Simulation:
         *,
         size: int = 4,
         voters: int = 3,
-        weather: Weather = FAIR,
+        weather: FaultRates = FAIR,
         config: RaftConfig | None = None,
     ) -> None:
         self.rng = random.Random(seed)  # noqa: S311
@@ -89,7 +89,7 @@ class Simulation:
             inflight_requests_max=4,
             pre_vote=seed % 3 != 0,
         )
-        self.judge = Judge()
+        self.judge = InvariantChecker()
         self.nodes = [Node(Server(id=f"n{i}", address=f"10.0.0.{i}:8300")) for i in range(1, size + 1)]
         self.by_id = {node.id: node for node in self.nodes}
         self.cut: set[frozenset[str]] = set()
@@ -480,10 +480,10 @@ class Simulation:
                 require(node.machine == leading.machine, "not caught up", node.id, node.machine, leading.machine)
 
 
-def weather_of(seed: int) -> Weather:
+def weather_of(seed: int) -> FaultRates:
     """A different kind of trouble for each seed."""
     rng = random.Random(f"weather {seed}")  # noqa: S311
-    return Weather(
+    return FaultRates(
         loss=rng.choice([0.0, 0.01, 0.05, 0.15]),
         latency_s=rng.choice([0.002, 0.02, 0.08]),
         sync_s=rng.choice([0.001, 0.02, 0.1]),
@@ -498,7 +498,7 @@ def weather_of(seed: int) -> Weather:
 
 
 def run_seed(
-    seed: int, seconds: float = 2.0, *, weather: Weather | None = None, config: RaftConfig | None = None
+    seed: int, seconds: float = 2.0, *, weather: FaultRates | None = None, config: RaftConfig | None = None
 ) -> Simulation:
     """One whole run: trouble for `seconds`, then healing. Raises InvariantBroken."""
     simulation = Simulation(seed, weather=weather or weather_of(seed), config=config)

@@ -189,7 +189,7 @@ class Node(MutableRecord):
         self.raft = Raft(config, self.server, self.disk.initial(), self.disk, rng, now)
 
 
-class Judge:
+class InvariantChecker:
     """Knows everything that happened anywhere and objects to what must not."""
 
     def __init__(self) -> None:

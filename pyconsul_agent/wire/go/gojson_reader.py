@@ -46,7 +46,7 @@ def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None)
     except Malformed:
         raise
     except (ValueError, RecursionError):
-        Explainer(text).explain()
+        SyntaxErrorFinder(text).explain()
 
 
 def _whole(value: Any) -> Any:
@@ -107,7 +107,7 @@ def shown(character: str) -> str:
     return "'\\''" if character == "'" else "'\"'" if character == '"' else f"'{quote(character)[1:-1]}'"
 
 
-class Explainer:
+class SyntaxErrorFinder:
     """Walks malformed text to say what Go's scanner would have said of it."""
 
     def __init__(self, text: str) -> None:

@@ -153,7 +153,7 @@ class _Decoder:
     def struct(self, form: type, value: Any, path: str, depth: int) -> Any:
         if depth > DEPTH_MAX:
             raise _Problems("exceeded max depth")
-        value = alone(value) if path else value
+        value = unwrap_single(value) if path else value
         if not isinstance(value, dict):
             raise _Problems(f"'{path}' expected a map, got '{kind_of(value)}'")
         fields, fold, known = self._rules.fields(form), self._rules.fold, dict[str, Any]()
@@ -204,7 +204,7 @@ class _Decoder:
         return {key: self.convert(hint, item, f"{path}[{key}]", depth + 1) for key, item in value.items()}
 
 
-def alone(value: Any) -> Any:
+def unwrap_single(value: Any) -> Any:
     """The element of a list of one, else the value."""
     return value[0] if isinstance(value, list) and len(value) == 1 else value
 
@@ -368,13 +368,13 @@ def unconvertible(path: str, value: Any, wanted: str) -> str:
 
 
 def _file_text(value: Any, path: str) -> str:
-    if isinstance(value := alone(value), str):
+    if isinstance(value := unwrap_single(value), str):
         return value
     raise _Problems(unconvertible(path, value, "string"))
 
 
 def _file_integer(value: Any, path: str) -> int:
-    value = alone(value)
+    value = unwrap_single(value)
     whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
     if isinstance(value, bool) or not whole:
         raise _Problems(unconvertible(path, value, "int"))
@@ -382,7 +382,7 @@ def _file_integer(value: Any, path: str) -> int:
 
 
 def _file_bool(value: Any, path: str) -> bool:
-    if isinstance(value := alone(value), bool):
+    if isinstance(value := unwrap_single(value), bool):
         return value
     raise _Problems(unconvertible(path, value, "bool"))
 
@@ -405,7 +405,7 @@ def _blocks_as_objects(value: Any, depth: int) -> Any:
     """A value of no declared type. HCL makes lists of its blocks; what is in a map that is no block stays as it is."""
     if depth > DEPTH_MAX:
         raise _Problems("exceeded max depth")
-    inner = alone(value)
+    inner = unwrap_single(value)
     if inner is value or not isinstance(inner, dict):
         return inner
     return {key: _blocks_as_objects(item, depth + 1) for key, item in inner.items()}
@@ -416,7 +416,7 @@ _STRICT = _Rules(
     fold=str.lower,
     scalars={str: _file_text, int: _file_integer, bool: _file_bool, Duration: _file_duration},
     listed=_file_list,
-    mapped=alone,
+    mapped=unwrap_single,
     opaque=_blocks_as_objects,
     unset=_unset,
     passed_over={(CheckType, name) for name in WITHOUT_MEANING_IN_FILES},

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import AgentTLS, Material, TLSSettings, load_contexts
+from pyconsul_agent.env.tls import AgentTLS, TLSMaterial, TLSSettings, load_contexts
 from pyconsul_agent.env.tls_client import outside_context
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
@@ -64,7 +64,9 @@ def checked(kind, authority, names, *, as_agent="", asks=False, **fields):
     """(status, output) of a check against a server with a certificate; `asks` for one of ours."""
     handler, target, protocol = KINDS[kind]
     certificate, key = authority.sign(*names)
-    material = Material(TLSSettings(), [ssl.PEM_cert_to_DER_cert(CA.pem)], [ssl.PEM_cert_to_DER_cert(certificate)], key)
+    material = TLSMaterial(
+        TLSSettings(), [ssl.PEM_cert_to_DER_cert(CA.pem)], [ssl.PEM_cert_to_DER_cert(certificate)], key
+    )
     context = material.server(verify=asks, alpn=(protocol,) if protocol else ())
 
     async def main():

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from pyconsul_agent.agent.findings.kinds import HOLD_S, KINDS, OTHER
-from pyconsul_agent.agent.findings.ledger import TEXT_MAX, Ledger
+from pyconsul_agent.agent.findings.ledger import TEXT_MAX, FindingTracker
 from pyconsul_agent.runtime.gossip.reports import REPORT_BYTES_MAX, REPORT_TYPE, Reports
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.observations import (
@@ -28,7 +28,7 @@ NOW_S = 1_800_000_000
 
 def judged(**seen):
     """A ledger that has seen the same for long enough."""
-    ledger = Ledger()
+    ledger = FindingTracker()
     for now in (0.0, HOLD_S):
         ledger.take(Observations(node="a", wall_s=NOW_S + now, **seen), now)
     return ledger
@@ -85,7 +85,7 @@ def test_observations_give_findings(seen, found):
 
 
 def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
-    ledger, lagging = Ledger(), leading(A, B, JudgedServer("c", True, lag="slow"))
+    ledger, lagging = FindingTracker(), leading(A, B, JudgedServer("c", True, lag="slow"))
     for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
         ledger.take(Observations(node="a", wall_s=now, **seen), now)
         assert len(ledger.findings) == count

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.acl.access import ANYONE
-from pyconsul_agent.agent.watches import Answer, Watches, understood
+from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
 from pyconsul_agent.app.in_process_http import own_api
 from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.env.real_process import RealProcess
@@ -39,13 +39,13 @@ OTHER = {"type": "nodes", "args": ["other"]}
 )
 def test_a_watch_that_is_none_is_refused_by_its_place(block, reason):
     with pytest.raises(ConfigError, match=r"watches\[1\]") as refused:
-        understood([KEY, block], {})
+        parse_watches([KEY, block], {})
     assert reason in str(refused.value)
 
 
 def test_the_old_spelling_of_a_handler_is_warned_about():
     log = Recorder()
-    understood([{"type": "nodes", "handler": "echo hi"}], {"SHELL": "/bin/dash"}, log=log)
+    parse_watches([{"type": "nodes", "handler": "echo hi"}], {"SHELL": "/bin/dash"}, log=log)
     assert "'handler' field in watches has been deprecated" in str(log.lines)
 
 
@@ -102,7 +102,7 @@ def run(scenario):
     async def whole(world):
         it = SimpleNamespace(api=API(), programs=Programs(), posts=Posts(), log=Recorder())
         it.watches = Watches(it.api, it.programs, it.posts, {"HOME": "/"}, it.log)
-        it.exchange = lambda *blocks: it.watches.exchange(understood(blocks, {}))
+        it.exchange = lambda *blocks: it.watches.exchange(parse_watches(blocks, {}))
         await scenario(it)
         await it.watches.stop()
 
@@ -238,7 +238,7 @@ def test_a_program_is_killed_with_its_children_when_the_watch_ends(tmp_path, uvl
     async def scenario():
         api = API()
         watches = Watches(api, RealProcess(), None, dict(os.environ), Recorder())
-        watches.exchange(understood([{"type": "key", "key": "a", "args": ["sh", "-c", script]}], {}))
+        watches.exchange(parse_watches([{"type": "key", "key": "a", "args": ["sh", "-c", script]}], {}))
         api.say(5, "x" * 300_000)
         async with asyncio.timeout(60):
             while not (tmp_path / "pids").exists():

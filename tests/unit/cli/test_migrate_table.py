@@ -8,7 +8,7 @@ import pytest
 
 import pyconsul_agent
 from pyconsul_agent.server.ca.vault_login import REQUIRED
-from pyconsul_agent.state.migration import obstacles, unknowns
+from pyconsul_agent.state.migration import unknowns, unsupported_features
 from pyconsul_agent.state.store import ServiceRow, Store
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
 from pyconsul_agent.structs.catalog import NodeService
@@ -90,13 +90,13 @@ def sources():
 @pytest.mark.parametrize("row", Unsupported, ids=lambda row: row.name)
 def test_the_preview_names_every_row_where_it_applies(row):
     store = state_with(TOKEN, EXAMPLES[row.name])
-    assert row.effect in [*obstacles(store), *unknowns(store)]
+    assert row.effect in [*unsupported_features(store), *unknowns(store)]
 
 
 def test_what_is_served_is_no_obstacle():
     served = ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
-    assert obstacles(state_with(TOKEN, *served)) == {}
-    assert obstacles(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
+    assert unsupported_features(state_with(TOKEN, *served)) == {}
+    assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
     assert sorted(REQUIRED) == sorted(VAULT_LOGINS)
 
 

@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from conformance.vectors.check_rpc_connections import World
-from pyconsul_agent.client.auto_encrypt import AutoEncrypt, Wanted
+from pyconsul_agent.client.auto_encrypt import AutoEncrypt, CertificateRequest
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
@@ -81,7 +81,7 @@ class Names:
 def client_of(world, taken, servers=("127.0.0.1:8301",), ca="ca"):
     """What asks, of an agent that has nothing but a CA."""
     tls = AgentTLS(load_contexts(FILES, TLSSettings(ca_file=ca, verify_outgoing=True), TLSSettings(), is_issued=True))
-    wanted = Wanted("Node-7", "dc1", ["seven.example"], ["10.0.0.7"], servers, 8300)
+    wanted = CertificateRequest("Node-7", "dc1", ["seven.example"], ["10.0.0.7"], servers, 8300)
     dialer = ServerDialer(world.net, tls=tls, datacenter="dc1")
     return AutoEncrypt(
         wanted, dialer, Names(), world.clock, random.Random(1), world.log, taken.append, lambda: "secret"

@@ -23,7 +23,7 @@ from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.process import INTERRUPT, TERMINATED, _until_told, log_stream
 from pyconsul_agent.config import build
 from pyconsul_agent.config.sources import parse_file
-from pyconsul_agent.env.systemd_notify import Notices
+from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
@@ -147,7 +147,7 @@ def process(options):
             return None
 
         agent = SimpleNamespace(options=options, finished=asyncio.Event(), exit_code=7, leave=leave)
-        return await _until_told(agent, signals, log_stream(options, env), Notices({}))
+        return await _until_told(agent, signals, log_stream(options, env), SystemdNotifier({}))
 
     sinks = []
 

@@ -12,7 +12,7 @@ from pyconsul_agent.config.origins import Origins, locating
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.env.systemd_notify import Notices
+from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.5", 24)]
@@ -135,7 +135,7 @@ def test_a_reload_names_the_place_too(tmp_path):
         return work()
 
     async def scenario():
-        reloader = Reloader(read, at_once, None, Log(), lambda options: None, Notices({}))
+        reloader = Reloader(read, at_once, None, Log(), lambda options: None, SystemdNotifier({}))
         with pytest.raises(ConfigError, match=r"services\[0\]: .* \(.*a\.hcl:3\)"):
             await reloader.reload()
 

@@ -13,7 +13,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns import reply_cache
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances
-from pyconsul_agent.interfaces.dns.reply_cache import PERMUTED_MAX, Fixed, PreparedReplies, order
+from pyconsul_agent.interfaces.dns.reply_cache import PERMUTED_MAX, FixedReply, PreparedReplies, order
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -118,7 +118,7 @@ def test_common_questions_are_answered_from_preparation(instances, type_, edns):
 
 def test_each_way_is_taken_where_it_is_meant_to_be():
     def way(count, type_):
-        asked = reply_cache.resolve.Asked("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
+        asked = reply_cache.resolve.RecordContext("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
         rows = list(web(count)._instances(request_for("web")))
         query = dns.parse_query(packet({"name": "web.service.consul.", "type": {1: "A", 33: "SRV"}[type_]}))
         reply = reply_cache._strategy(Instances(rows, asked), query, random.Random(1), lambda size: None)
@@ -253,8 +253,8 @@ def test_replies_without_an_answer_are_prepared_but_for_the_serial(name, type_, 
 
 def test_a_serial_that_is_also_elsewhere_in_the_reply_is_not_guessed():
     numbers = b"\0\0\0\1" * 5
-    assert Fixed(b"head" + numbers + b"tail" + numbers, numbers).reply(StoppedClock()) is None
-    reply = Fixed(b"head" + numbers + b"tail", numbers).reply(StoppedClock())()
+    assert FixedReply(b"head" + numbers + b"tail" + numbers, numbers).reply(StoppedClock()) is None
+    reply = FixedReply(b"head" + numbers + b"tail", numbers).reply(StoppedClock())()
     assert reply == b"head" + (1_600_000_000).to_bytes(4, "big") + numbers[4:] + b"tail"
 
 
@@ -343,5 +343,5 @@ def test_nothing_is_kept_for_a_stamp_that_is_over():
     stamp = replies.stamp()
     local.changed()
     data = packet({"name": "x."})
-    replies.put(data, stamp, dns.parse_query(data), Fixed(data, None))
+    replies.put(data, stamp, dns.parse_query(data), FixedReply(data, None))
     assert len(replies) == 0

@@ -1,6 +1,6 @@
 """Places of a port, shared among addresses."""
 
-from pyconsul_agent.env.peer_quotas import FEW, Shares
+from pyconsul_agent.env.peer_quotas import FEW, PeerQuotas
 
 
 def taken(shares, address):
@@ -8,14 +8,14 @@ def taken(shares, address):
 
 
 def test_addresses_that_take_all_they_can_leave_the_reserve_to_newcomers():
-    shares = Shares(128)
+    shares = PeerQuotas(128)
     assert [taken(shares, address) for address in "abcdef"] == [112, FEW, FEW, FEW, FEW, 0]
     shares.release("b")
     assert (taken(shares, "a"), taken(shares, "f"), shares.total) == (0, 1, 128)
 
 
 def test_the_limit_of_an_address_holds_and_its_places_come_back():
-    shares = Shares(128, 3)
+    shares = PeerQuotas(128, 3)
     assert taken(shares, "a") == 3
     for _ in range(3):
         shares.release("a")

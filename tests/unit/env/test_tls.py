@@ -15,7 +15,7 @@ from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import api_of
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import CheckTLS, Material, TLSSettings
+from pyconsul_agent.env.tls import CheckTLS, TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_client import client_context, outside_context
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.watch.handler import HTTP
@@ -183,7 +183,7 @@ def test_who_is_not_to_be_verified_is_trusted(files):
 
 def material(authority, key=None):
     leaf, key = authority.sign(LOCAL, key=key)
-    return Material(TLSSettings(), [ssl.PEM_cert_to_DER_cert(authority.pem)], [ssl.PEM_cert_to_DER_cert(leaf)], key)
+    return TLSMaterial(TLSSettings(), [ssl.PEM_cert_to_DER_cert(authority.pem)], [ssl.PEM_cert_to_DER_cert(leaf)], key)
 
 
 @pytest.mark.parametrize("curve", [ec.SECP384R1, ec.SECP521R1])

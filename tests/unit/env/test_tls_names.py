@@ -12,7 +12,7 @@ from pyconsul_agent.api.connection import from_environment
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.pem import certificates, load_pair
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.env.tls import Issued, Material, TLSSettings, load_contexts
+from pyconsul_agent.env.tls import IssuedCertificate, TLSMaterial, TLSSettings, load_contexts
 from pyconsul_agent.env.tls_client import client_context, outside_context
 from tests.support.certificates import SERVER, Authority, p256_key
 from tests.unit.env.tls_support import certificate, connect, private
@@ -63,7 +63,7 @@ def test_a_common_name_alone_names_nobody(maker, tmp_path, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     outside_context.cache_clear()
     client = {
-        "rpc": lambda: Material(TLSSettings(), certificates(pem)).client(check_hostname=True),
+        "rpc": lambda: TLSMaterial(TLSSettings(), certificates(pem)).client(check_hostname=True),
         "checks": lambda: outside_context("h2"),
         "commands": client_context,
         "python client": lambda: from_environment({}, "https://consul.test").tls,
@@ -114,7 +114,7 @@ def auto_encrypted(tmp_path):
     """The contexts of a client agent whose certificate is of Connect's CA."""
     (tmp_path / "ca.pem").write_text(CA.pem)
     chain, key = MESH.sign("localhost")
-    issued = Issued(certificates(chain), key, TRUSTED, True, certificates(MESH.pem))
+    issued = IssuedCertificate(certificates(chain), key, TRUSTED, True, certificates(MESH.pem))
     settings = TLSSettings(
         ca_file=str(tmp_path / "ca.pem"), verify_incoming=True, verify_outgoing=True, use_auto_cert=True
     )

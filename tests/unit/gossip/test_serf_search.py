@@ -7,7 +7,7 @@ from pyconsul_agent.serf import search
 from pyconsul_agent.serf.search import Search
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
 from pyconsul_agent.wire import known_servers
-from pyconsul_agent.wire.known_servers import KnownServer, Memory
+from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 ALIVE, FAILED, LEFT = MemberStatus.ALIVE, MemberStatus.FAILED, MemberStatus.LEFT
 JOIN = MemberEventKind.JOIN
@@ -24,7 +24,7 @@ def known(number, at=None):
 
 def started(*servers, own=1, left=False, is_server=True):
     """An agent that remembers these."""
-    return Search(f"id-{own}", "dc1", Memory(servers, left), 0.0, is_server=is_server)
+    return Search(f"id-{own}", "dc1", KnownServers(servers, left), 0.0, is_server=is_server)
 
 
 def look(agent, *members, now=1.0, is_settled=False):
@@ -128,7 +128,7 @@ def test_the_memory_is_bounded_and_the_oldest_goes():
 def test_the_file_says_what_was_remembered():
     servers = (known(1), KnownServer("id-2", 'ser"ver\n2', "[::1]:8301"))
     for left in (True, False):
-        assert known_servers.decode(known_servers.encode(servers, left=left)) == Memory(servers, left)
+        assert known_servers.decode(known_servers.encode(servers, left=left)) == KnownServers(servers, left)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
-from pyconsul_agent.env.short_lived_cache import KEPT_S, Recent
+from pyconsul_agent.env.short_lived_cache import KEPT_S, ShortLivedCache
 from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
 from tests.support.loops import run_sim
 
@@ -60,7 +60,7 @@ def test_pieces_that_are_compressed_by_themselves_are_one_gzip_stream(pieces):
 
 def test_what_is_kept_is_bounded_by_size_and_by_time():
     async def scenario(world):
-        recent = Recent(10)
+        recent = ShortLivedCache(10)
         for key in "abca":
             recent.put(key, key.upper(), 4)
         assert ([recent.get(key) for key in "abc"], recent.size) == (["A", None, "C"], 8)

@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.env import inline
 from pyconsul_agent.interfaces.http import ui_bundle
-from pyconsul_agent.interfaces.http.non_api_paths import Outside
+from pyconsul_agent.interfaces.http.non_api_paths import NonAPIPaths
 from pyconsul_agent.interfaces.http.profiles import BUSY, Profiles
 from pyconsul_agent.interfaces.http.server.message import Query, Request
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
@@ -27,7 +27,7 @@ def ask(*question, **more):
 
 
 def with_ui(path="/ui/", **more):
-    return Outside(UIFiles(path, since=SINCE, **more))
+    return NonAPIPaths(UIFiles(path, since=SINCE, **more))
 
 
 def links(page):
@@ -36,7 +36,7 @@ def links(page):
 
 
 def test_without_interface_the_root_answers_and_its_path_tells_how_to_turn_it_on():
-    plain = Outside(None)
+    plain = NonAPIPaths(None)
     assert (ask(plain, "/").status, ask(plain, "/").body) == (200, b"Consul Agent")
     assert [ask(plain, path) for path in ("/uix", "/robots.txt", "/favicon.ico")] == [None] * 3
     for path in ("/ui", "/ui/", "/ui/dc1/services"):
@@ -146,7 +146,7 @@ def test_a_folder_is_served_in_place_of_the_built_in_files(tmp_path: Path):
 
 
 def test_profiles_need_enable_debug():
-    response = ask(Outside(None), "/debug/pprof/heap")
+    response = ask(NonAPIPaths(None), "/debug/pprof/heap")
     assert (response.status, response.body) == (401, b"ACL support disabled")
 
 
@@ -160,7 +160,7 @@ def test_the_profile_of_tasks_groups_waiting_requests_by_where_they_wait():
     async def scenario():
         jobs = [inline.start(asyncio.get_running_loop(), handler()) for _ in range(100)]
         await asyncio.sleep(0)
-        text = (await asked(Outside(None, Profiles()), "/debug/pprof/goroutine")).body.decode()
+        text = (await asked(NonAPIPaths(None, Profiles()), "/debug/pprof/goroutine")).body.decode()
         for job in jobs:
             job.cancel()
         await asyncio.wait(jobs)
@@ -173,7 +173,7 @@ def test_the_profile_of_tasks_groups_waiting_requests_by_where_they_wait():
 
 def test_profiles_tell_of_objects_tasks_and_time():
     async def scenario():
-        outside = Outside(None, Profiles())
+        outside = NonAPIPaths(None, Profiles())
         assert b"objects known" in (await asked(outside, "/debug/pprof/heap")).body
         assert b"tasks" in (await asked(outside, "/debug/pprof/goroutine")).body
         assert b"heap" in (await asked(outside, "/debug/pprof/")).body
@@ -202,4 +202,4 @@ def test_profiles_tell_of_objects_tasks_and_time():
 
 @pytest.mark.parametrize("text", ["x", "-1", "0", "nan", "inf", "301"])
 def test_lengths_of_profiles_are_bounded(text):
-    assert ask(Outside(None, Profiles()), "/debug/pprof/profile", query=f"seconds={text}").status == 400
+    assert ask(NonAPIPaths(None, Profiles()), "/debug/pprof/profile", query=f"seconds={text}").status == 400

@@ -4,10 +4,12 @@ import pytest
 
 from pyconsul_agent.raft import messages, snapshotting
 from pyconsul_agent.record import replace
-from pyconsul_agent.sim.raft.harness import Simulation, Weather
+from pyconsul_agent.sim.raft.harness import FaultRates, Simulation
 from pyconsul_agent.sim.raft.invariants import InvariantBroken
 
-ROUGH = Weather(latency_s=0.02, crashes=1.5, partitions=1.0, changes=0.2, snapshots=1.0, suspicions=1.0, restores=3.0)
+ROUGH = FaultRates(
+    latency_s=0.02, crashes=1.5, partitions=1.0, changes=0.2, snapshots=1.0, suspicions=1.0, restores=3.0
+)
 
 
 def run(seed, *, voters=5):

@@ -6,7 +6,7 @@ from pyconsul_agent.raft import election, follower, replication
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.state import State
 from pyconsul_agent.raft.types import Reply
-from pyconsul_agent.sim.raft.harness import Simulation, Weather, run_seed
+from pyconsul_agent.sim.raft.harness import FaultRates, Simulation, run_seed
 from pyconsul_agent.sim.raft.invariants import InvariantBroken
 
 
@@ -21,7 +21,7 @@ def test_same_seed_gives_the_same_run():
     assert (first.steps, first.judge.digests) == (second.steps, second.judge.digests)
 
 
-CUT_AND_SUSPECT = Weather(
+CUT_AND_SUSPECT = FaultRates(
     loss=0.0, latency_s=0.002, sync_s=0.001, partitions=3.0, suspicions=20.0, writes=100.0, crashes=0.0, changes=0.0
 )
 
@@ -80,7 +80,7 @@ def test_lease_holds_against_wrong_evidence_in_a_partition():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_crashed_leader_is_replaced_within_a_second_at_default_timing(seed):
-    calm = Weather(loss=0.0, latency_s=0.002, sync_s=0.004, crashes=0.0)
+    calm = FaultRates(loss=0.0, latency_s=0.002, sync_s=0.004, crashes=0.0)
     simulation = Simulation(seed, size=3, weather=calm, config=RaftConfig.scaled(5))
     simulation.run(1.0)  # P17: the first leader within 1.5 s
     leader = simulation.leader()

@@ -10,7 +10,7 @@ import pytest
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft.log_mark import SIZE, Mark, Reached
+from pyconsul_agent.runtime.raft.log_mark import SIZE, HighWater, Mark
 from pyconsul_agent.runtime.raft.storage import MARK_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
@@ -211,18 +211,18 @@ def test_a_reverted_restore_is_no_loss(tmp_path):
 def test_the_mark_only_rises_and_falls_as_told(tmp_path):
     path = str(tmp_path / "mark")
     mark = Mark(path)
-    mark.rise(Reached(7, 3))
-    mark.rise(Reached(5, 0, 2, 99))
-    mark.rise(Reached(1, 1, 1, 98))
+    mark.rise(HighWater(7, 3))
+    mark.rise(HighWater(5, 0, 2, 99))
+    mark.rise(HighWater(1, 1, 1, 98))
     mark.close()
     mark.close()
     mark = Mark(path)
-    assert mark.reached == Reached(7, 3, 2, 99)
+    assert mark.reached == HighWater(7, 3, 2, 99)
     mark.fall(9)
-    assert mark.reached == Reached(7, 3, 2, 99)
+    assert mark.reached == HighWater(7, 3, 2, 99)
     mark.fall(4)
-    assert mark.reached == Reached(4, 3, 2, 99)
+    assert mark.reached == HighWater(4, 3, 2, 99)
     mark.close()
     mark = Mark(path)
-    assert mark.reached == Reached(4, 3, 2, 99)
+    assert mark.reached == HighWater(4, 3, 2, 99)
     mark.close()

@@ -52,7 +52,7 @@ def info(name, status=ALIVE):
     )
 
 
-def standings(names="abc", nonvoters="", *, stats=None, known=None, before=None, now=START, config=DEFAULTS):
+def server_states(names="abc", nonvoters="", *, stats=None, known=None, before=None, now=START, config=DEFAULTS):
     everyone = [*names, *nonvoters]
     known = {name: info(name) for name in everyone} if known is None else known
     fetched = dict.fromkeys(everyone, GOOD) if stats is None else stats
@@ -71,7 +71,7 @@ def with_b(stats):
 
 
 def test_server_that_keeps_up_is_healthy():
-    assert healthy(standings()) == "abc"
+    assert healthy(server_states()) == "abc"
 
 
 def test_server_that_does_not_keep_up_is_not_healthy():
@@ -82,22 +82,22 @@ def test_server_that_does_not_keep_up_is_not_healthy():
         RaftStats(last_contact="0", last_term=2, last_index=1000),
         RaftStats(last_contact="0", last_term=3, last_index=749),
     ):
-        assert healthy(standings(stats=with_b(bad))) == "ac", bad
+        assert healthy(server_states(stats=with_b(bad))) == "ac", bad
     edge = RaftStats(last_contact="200ms", last_term=3, last_index=750)
-    assert healthy(standings(stats=with_b(edge))) == "abc"
+    assert healthy(server_states(stats=with_b(edge))) == "abc"
 
 
 def test_only_what_gossip_takes_for_alive_is_healthy():
     for status, well in ((ALIVE, True), (LEAVING, True), (FAILED, False), (LEFT, False)):
         known = {"a": info("a"), "b": info("b", status), "c": info("c")}
-        assert ("b" in healthy(standings(known=known))) is well
-    unknown = standings(known={"a": info("a"), "c": info("c")})["b"]
+        assert ("b" in healthy(server_states(known=known))) is well
+    unknown = server_states(known={"a": info("a"), "c": info("c")})["b"]
     assert (unknown.healthy, unknown.node_status, unknown.name) == (False, "left", "")
 
 
 def test_server_that_misses_one_question_is_not_healthy():
-    before = standings()
-    after = standings(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
+    before = server_states()
+    after = server_states(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
     assert healthy(after) == "ac"
     assert (after["b"].last_index, after["b"].silence) == (1000, "no answer")
     assert failure_tolerance(after.values()) == 0
@@ -105,11 +105,11 @@ def test_server_that_misses_one_question_is_not_healthy():
 
 def test_stable_since_moves_with_each_change_of_health():
     later, latest = Moment(110.0, START.wall_ns + 10**10), Moment(120.0, START.wall_ns + 2 * 10**10)
-    first = standings()
-    ill = standings(
+    first = server_states()
+    ill = server_states(
         stats=with_b(RaftStats(last_contact="1m2.5s", last_term=3, last_index=1000)), before=first, now=later
     )
-    well = standings(before=ill, now=latest)
+    well = server_states(before=ill, now=latest)
     assert [one["b"].stable_since for one in (first, ill, well)] == [START, later, latest]
     assert well["c"].stable_since == START
 
@@ -120,10 +120,10 @@ def test_any_contact_text_gives_a_number(text):
 
 
 def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
-    assert health_reply(standings("abc")).failure_tolerance == 1
-    assert health_reply(standings("abcde")).failure_tolerance == 2
-    assert health_reply(standings("abc", "de")).failure_tolerance == 1
-    assert health_reply(standings(stats={"a": GOOD, "b": GOOD})).failure_tolerance == 0
+    assert health_reply(server_states("abc")).failure_tolerance == 1
+    assert health_reply(server_states("abcde")).failure_tolerance == 2
+    assert health_reply(server_states("abc", "de")).failure_tolerance == 1
+    assert health_reply(server_states(stats={"a": GOOD, "b": GOOD})).failure_tolerance == 0
     assert health_reply({}).failure_tolerance == 0
 
 
@@ -131,13 +131,13 @@ def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
 
 
 def test_newcomer_gets_its_vote_when_it_was_stable_for_long_enough():
-    found = standings("a", "de", stats={"a": GOOD, "d": GOOD})
+    found = server_states("a", "de", stats={"a": GOOD, "d": GOOD})
     assert promotable(found.values(), DEFAULTS, now=109.9, running_since=0.0) == []
     assert promotable(found.values(), DEFAULTS, now=110.0, running_since=0.0) == ["d"]
 
 
 def test_young_autopilot_waits_for_nobody():
-    found = standings("a", "d")
+    found = server_states("a", "d")
     assert promotable(found.values(), DEFAULTS, now=100.0, running_since=95.0) == ["d"]
 
 
@@ -198,8 +198,8 @@ def test_voters_are_listed_from_the_most_to_the_least_reliable():
     before = {}
     for name, age in ages.items():
         part = {"a": GOOD} if name in "de" else None
-        before[name] = standings("abcde", now=Moment(age, START.wall_ns), stats=part)[name]
-    found = standings("abcde", before=before, stats=dict.fromkeys("abc", GOOD))
+        before[name] = server_states("abcde", now=Moment(age, START.wall_ns), stats=part)[name]
+    found = server_states("abcde", before=before, stats=dict.fromkeys("abc", GOOD))
     assert state_reply(found).voters == ("a", "c", "b", "d", "e")
 
 
@@ -209,7 +209,7 @@ def shown(value):
 
 def test_health_shows_whole_seconds_and_words():
     stats = {"a": RaftStats(last_contact="0", last_term=3, last_index=1000)}
-    body = shown(health_json(health_reply(standings("a", stats=stats))))
+    body = shown(health_json(health_reply(server_states("a", stats=stats))))
     assert body == {
         "Healthy": True, "FailureTolerance": 0,
         "Servers": [{
@@ -221,7 +221,7 @@ def test_health_shows_whole_seconds_and_words():
 
 
 def test_state_shows_every_server_by_its_id():
-    body = shown(state_json(state_reply(standings("ab", "d", stats={"a": GOOD, "b": GOOD}))))
+    body = shown(state_json(state_reply(server_states("ab", "d", stats={"a": GOOD, "b": GOOD}))))
     assert (body["Healthy"], body["Leader"], body["Voters"]) == (False, "a", ["a", "b"])
     assert body["FailureTolerance"] == body["OptimisticFailureTolerance"] == 0
     assert {name: (one["Status"], one["NodeType"]) for name, one in body["Servers"].items()} == {
@@ -292,7 +292,7 @@ def driven(membership, members, seconds, log=None):
     async def main():
         task = asyncio.create_task(pilot.run())
         await asyncio.sleep(seconds)
-        seen.update(pilot.standings)
+        seen.update(pilot.server_states)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
@@ -317,7 +317,7 @@ def test_driver_promotes_at_its_first_judgment_and_removes_right_after():
     assert left == ["node-c"]
     assert membership.removed == ["x"]
     assert healthy(seen) == "abd"
-    assert pilot.standings == {}  # not leading any more
+    assert pilot.server_states == {}  # not leading any more
 
 
 def test_a_server_that_falls_silent_between_its_judgment_and_its_promotion_gets_no_vote(monkeypatch):

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.raft.types import Refusal
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.diagnosis import Facts, LeaderWatch, diagnose
+from pyconsul_agent.server.diagnosis import DiagnosisInputs, LeaderWatch, diagnose
 from pyconsul_agent.structs.diagnosis import DiagnosedServer
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
@@ -33,7 +33,7 @@ def raft_of(*names, nonvoters=()):
 
 def facts(configuration=Configuration(), found=(), **more):  # noqa: B008 -- frozen
     values = {"own_id": "id-1", "leader": "", "role": "Candidate", "term": 5, "last_index": 9} | more
-    return Facts(configuration=configuration, known=known(*found), **values)
+    return DiagnosisInputs(configuration=configuration, known=known(*found), **values)
 
 
 def reason(*arguments, **more):

@@ -27,7 +27,7 @@ from pyconsul_agent.server.endpoints.internal import Internal
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator, RaftOperator
 from pyconsul_agent.server.endpoints.session import Sessions
-from pyconsul_agent.server.endpoints.shared import Near
+from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.status import Status
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.server_health import DEFAULTS, LeaderPosition, Moment, judge
@@ -100,7 +100,7 @@ class Bench:
         blocking = Blocking(
             self.store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
-        near = Near(self.store, "dc1")
+        near = DistanceSorter(self.store, "dc1")
 
         def clock():
             return self.now
@@ -118,7 +118,7 @@ class Bench:
             Txn(self.store, self.proposer, blocking, clock, ready=leads),
             Coordinates(self.store, self.proposer, blocking, list, SilentLog()),
             Internal(self.store, blocking, lambda name, payload: self.events.append((name, payload))),
-            AutopilotOperator(self.store, self.proposer, blocking, standings),
+            AutopilotOperator(self.store, self.proposer, blocking, server_states),
             RaftOperator(leading, OneServer(), OneMember()),
             ConfigEntries(self.store, self.proposer, blocking, prove=leading.verify, connect_enabled=lambda: False),
             DiscoveryChains(self.store, blocking, datacenter="dc1", ca=lambda: None),
@@ -161,7 +161,7 @@ STABLE_SINCE = GoTime(1_795_384_862, 370_877, 0)
 """As in the recorded reply."""
 
 
-def standings():
+def server_states():
     """What autopilot made of that one server when it was asked."""
     info = ServerInfo(
         name="srv1", id=SERVER_ID, address="127.0.0.1", port=8300, datacenter="dc1", build=(1, 10, 11), raft_version=3,

@@ -12,7 +12,7 @@ from pyconsul_agent.query.near import distance_s, nearest_datacenters, sort_near
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries, candidates, check_query, is_wanted
-from pyconsul_agent.server.endpoints.shared import Near
+from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.state import prepared_query, registration
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -117,7 +117,8 @@ class Bench:
             self.store, Consistency(Leading(), lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
         self.endpoint = PreparedQueries(
-            self.store, self.proposer, blocking, Near(self.store, "dc1"), datacenter="dc1", draw=random.Random(1),
+            self.store, self.proposer, blocking, DistanceSorter(self.store, "dc1"), datacenter="dc1",
+            draw=random.Random(1),
             uuid=lambda: ID, others=lambda: list(elsewhere), remote=self.remote,
             tokens=Unrestricted(), log=self.log,
         )  # fmt: skip

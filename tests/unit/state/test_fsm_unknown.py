@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.divergence import risks
+from pyconsul_agent.server.divergence import divergence_risks
 from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.state import dropped_data, intention
 from pyconsul_agent.state.watch import WatchSet
@@ -158,5 +158,5 @@ def test_a_call_that_would_be_half_understood_is_refused_by_name(method, taken, 
 )
 def test_risks_follow_from_the_version_of_a_server(build, is_ours, presented, features, words):
     server = ServerInfo(name="s", id="", address="", port=1, datacenter="", build=build, is_ours=is_ours)
-    found = risks(server, Follower(*features).store, PRESENTABLE[presented])
+    found = divergence_risks(server, Follower(*features).store, PRESENTABLE[presented])
     assert all(each in line for each, line in zip(words, found, strict=True))

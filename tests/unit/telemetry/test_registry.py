@@ -7,7 +7,7 @@ import statistics
 import pytest
 
 from pyconsul_agent.telemetry.prometheus import go_number
-from pyconsul_agent.telemetry.quantiles import SLICE_VALUES, Recent, Ticks
+from pyconsul_agent.telemetry.quantiles import SLICE_VALUES, SampleWindow, Ticks
 from pyconsul_agent.telemetry.registry import BUFFERED_MAX, SERIES_MAX, Registry
 from pyconsul_agent.telemetry.sinks import FileSink, StreamSink
 
@@ -111,7 +111,7 @@ def test_quantiles_are_of_the_last_ten_seconds_and_then_of_nothing():
 
 
 def test_however_many_samples_come_few_are_kept_and_quantiles_stay_near():
-    recent = Recent(Ticks())
+    recent = SampleWindow(Ticks())
     numbers = list(range(100_000))
     random.Random(4).shuffle(numbers)
     for number in numbers:

@@ -14,7 +14,7 @@ from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.meters import LOOKUPS_MAX, HTTPMeter, RPCMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED
 from pyconsul_agent.telemetry.registry import INTERVALS_KEPT, Registry
-from pyconsul_agent.telemetry.statsd import QUEUE_MAX, Outlet, dogstatsd_line, statsd_line
+from pyconsul_agent.telemetry.statsd import QUEUE_MAX, StatsdSink, dogstatsd_line, statsd_line
 from tests.support.raft_cluster import Recorder
 
 HERE, SINK = "10.0.0.1", "10.0.0.2"
@@ -171,7 +171,7 @@ def test_datagrams_follow_a_name_that_moves_and_keep_their_address_while_it_is_n
                 for host, got in received.items()
             ]
             names["sink"] = [SINK]
-            outlet = Outlet("sink:8125", statsd_line, env.net, env.resolver, Recorder())
+            outlet = StatsdSink("sink:8125", statsd_line, env.net, env.resolver, Recorder())
             task = asyncio.create_task(outlet.run())
 
             async def sent_to(addresses, wait_s=61):
@@ -197,7 +197,7 @@ def test_datagrams_follow_a_name_that_moves_and_keep_their_address_while_it_is_n
 
 
 def test_a_full_queue_drops_and_counts():
-    outlet = Outlet("h:1", statsd_line, None, None, Recorder())
+    outlet = StatsdSink("h:1", statsd_line, None, None, Recorder())
     for _ in range(QUEUE_MAX + 3):
         outlet.put("c", ("x", ()), 1)
     assert outlet.dropped == 3

@@ -10,7 +10,7 @@ from pyconsul_agent.interfaces.http.acl.agent_tokens import AgentTokens
 from pyconsul_agent.interfaces.http.acl.collections import COLLECTIONS, Rows
 from pyconsul_agent.interfaces.http.acl.legacy import LegacyTokens
 from pyconsul_agent.interfaces.http.acl.logins import Logins
-from pyconsul_agent.interfaces.http.acl.read_only import Questions
+from pyconsul_agent.interfaces.http.acl.read_only import ReadOnlyRoutes
 from pyconsul_agent.interfaces.http.acl.templates import TemplatedPolicies
 from pyconsul_agent.interfaces.http.acl.tokens import Tokens
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -25,6 +25,6 @@ def families(caller: Caller, defaults: Defaults, token_file: TokenFile) -> Seque
         TemplatedPolicies(defaults),
         Logins(caller, defaults),
         LegacyTokens(caller, defaults),
-        Questions(caller, defaults),
+        ReadOnlyRoutes(caller, defaults),
         AgentTokens(token_file, defaults),
     )

@@ -29,7 +29,7 @@ QUESTIONS_MAX = 64
 """Decisions that one request may ask for."""
 
 
-class Questions(ServerHandlers):
+class ReadOnlyRoutes(ServerHandlers):
     """Translates legacy rules, decides accesses, and reports on replication."""
 
     def routes(self) -> list[Route]:

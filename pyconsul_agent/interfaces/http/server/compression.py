@@ -7,7 +7,7 @@ import struct
 import zlib
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env.short_lived_cache import Recent
+from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 
 GZIP_BYTES_MIN = 1400
 """A shorter body fits into one packet as it is."""
@@ -41,7 +41,7 @@ class Compressor:
 
     def __init__(self, worker: OffLoop | None) -> None:
         self._worker = worker
-        self._packed = Recent[tuple[Pack, bytes], bytes](KEPT_BYTES_MAX)
+        self._packed = ShortLivedCache[tuple[Pack, bytes], bytes](KEPT_BYTES_MAX)
 
     async def packed(self, data: bytes, pack: Pack = compressed_whole) -> bytes:
         """`pack(data)`."""

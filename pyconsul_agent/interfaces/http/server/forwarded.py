@@ -108,7 +108,7 @@ class ForwardedReads:
         if response.stream is not None:
             return None, 0
         accepts = head.headers.get("accept-encoding", "")
-        parts = rendered(self._pipeline.dressed(response), keep_alive=True, accepts=accepts, method="GET")
+        parts = rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="GET")
         answer = CachedAnswer(None, *parts, reply=kept)
         if head.cacheable and answer.status in CACHED_STATUSES and self._cache.admits(answer, head.answer):
             head.answer = answer

@@ -9,10 +9,10 @@ from typing import Any, cast
 from pyconsul_agent.env.base import Clock, peer_of
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import UNRECOGNIZED_NAME, NotTLS, TLSLayer
-from pyconsul_agent.telemetry.log_limits import SparingLog
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 PLAIN_HTTP = (
     b"HTTP/1.0 400 Bad Request\r\n\r\n"
@@ -28,11 +28,11 @@ class Handshakes:
     def __init__(self, tls: AgentTLS, log: Log, clock: Clock, *, timeout_s: float, limit: Callable[[], int]) -> None:
         self._tls = tls
         self._log = log
-        self._sparing = SparingLog(clock.monotonic)
+        self._throttled = ThrottledLog(clock.monotonic)
         self._timeout_s = timeout_s
         self._limit = limit
         self._under_way: dict[TLSLayer, tuple[str, asyncio.TimerHandle]] = {}
-        self._clients = Shares(HANDSHAKES_MAX)
+        self._clients = PeerQuotas(HANDSHAKES_MAX)
 
     def before(self, above: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
         """The protocol of a new connection; `above` gets it when the handshake was a success."""
@@ -86,7 +86,7 @@ class Handshakes:
 
     def _fail(self, connection: asyncio.BaseTransport, reason: str) -> None:
         host, port = peer_of(connection)
-        self._sparing.say(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
+        self._throttled.say(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
 
 
 class _Counted(TLSLayer):

@@ -207,7 +207,7 @@ class KeyReads:
 
     def _template(self, response: Response, closes: bool) -> bytes:
         """Empty if configured headers stand in the way."""
-        before, _ = rendered(self._pipeline.dressed(response), keep_alive=True, accepts="", method="GET")
+        before, _ = rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts="", method="GET")
         if _NUMBERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
             return b""
         end = b"%b\r\nContent-Length: %d\r\n" + (b"Connection: close\r\n" if closes else b"") + b"\r\n%b"

@@ -128,4 +128,4 @@ class KeyWrites:
 
     def _rendered(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accepts = request.headers.get("accept-encoding", "")
-        return rendered(self._pipeline.dressed(response), keep_alive=True, accepts=accepts, method="PUT")
+        return rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="PUT")

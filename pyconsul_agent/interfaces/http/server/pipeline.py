@@ -224,9 +224,9 @@ class Pipeline:
         if target.route is None:
             return None
         response = self._refusal(target, target.route, method, remote)
-        return None if response is None else self.dressed(response)
+        return None if response is None else self.with_common_headers(response)
 
-    def dressed(self, response: Response) -> Response:
+    def with_common_headers(self, response: Response) -> Response:
         """A response of a route with the headers that all of them carry."""
         response.headers = {**self._v1, **response.headers}
         if response.status >= 400 and self._rules.presented.later_errors and response.content_type == TEXT:
@@ -243,7 +243,7 @@ class Pipeline:
             return response
         refusal = self._refusal(target, target.route, request.method, request.remote)
         if refusal is not None:
-            return self.dressed(refusal)
+            return self.with_common_headers(refusal)
         handler = target.route.handler(request.method)
         assert handler is not None, "refused"
         began = self.now()
@@ -269,7 +269,7 @@ class Pipeline:
             response = self.failed(request, shown)
         except Exception as error:
             response = self.failed(request, error)
-        self.dressed(response)
+        self.with_common_headers(response)
         if self._observe is not None:
             self._observe(target.route.pattern, request.method, response.status, self.now() - began)
         return response

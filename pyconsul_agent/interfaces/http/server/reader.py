@@ -278,7 +278,9 @@ class RequestReader:
         if isinstance(target, Response) or target.route is None:
             return target if isinstance(target, Response) else Response(404, close=True)
         refusal = self._pipeline.refuse(target, head.method, self._client)
-        return refusal or self._pipeline.dressed(body_too_large(size, head.body_limit, target.route.body_setting))
+        return refusal or self._pipeline.with_common_headers(
+            body_too_large(size, head.body_limit, target.route.body_setting)
+        )
 
     def on_message_complete(self) -> None:
         if self._upgrading:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequenc
 from typing import Any
 
 from pyconsul_agent.env.pacing import Pacer
-from pyconsul_agent.env.short_lived_cache import Recent
+from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 from pyconsul_agent.structs.slices import LARGE
 from pyconsul_agent.wire.go import gojson
 
@@ -53,7 +53,7 @@ class SharedJSON:
     """One pipeline's cache of rendered JSON, found by the rows that it was made of."""
 
     def __init__(self) -> None:
-        self._views = Recent[Hashable, tuple[_View, ...]](ROWS_MAX)
+        self._views = ShortLivedCache[Hashable, tuple[_View, ...]](ROWS_MAX)
         self._pacer = Pacer()
 
     def render(

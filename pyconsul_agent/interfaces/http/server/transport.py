@@ -12,7 +12,7 @@ from wsgiref.handlers import format_date_time
 from pyconsul_agent.env.base import Clock, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import Shares
+from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import Compressor, OffLoop
@@ -63,7 +63,7 @@ class HTTPServer:
         self._listeners: list[Listener] = []
         self._handshake_timeout_s = handshake_timeout_s
         self._handshakes: list[Handshakes] = []
-        self._clients = Shares(CONNECTIONS_MAX, connections_per_client)
+        self._clients = PeerQuotas(CONNECTIONS_MAX, connections_per_client)
         self._limit_log = LimitLog(clock.monotonic, log.warn, "HTTP connection limit reached")
         self._connections: dict[Connection, None] = {}  # a set that keeps its order: a simulation must repeat
         self.stopped = False

@@ -29,7 +29,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 RowT = TypeVar("RowT", bound=ACLPolicy | ACLRole)
 
 
-class Resolving(StoreFamily):
+class TokenResolution(StoreFamily):
     """Answers other agents' ACL reads. `replication` tells how far copying from the primary datacenter has come."""
 
     def __init__(self, store: Store, blocking: Blocking, replication: Callable[[], ACLReplicationStatus]) -> None:
