@@ -205,7 +205,6 @@ class Authorizer:
         return (self.intentions.lowest if service == ANY else self.intentions.level(service)) >= WRITE
 
     def key_read(self, key: bytes) -> bool:
-        """One key."""
         return self.keys.level(key) >= READ
 
     def key_list(self, prefix: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Review of a policy for its author: what is refused in a new one, and what does not mean what it seems to. Pure.
+"""Lints an ACL policy: finds the rules that are refused in a new one, and those that mislead their author. Pure.
 
 Stored policies are never judged by this: `rules.parse_rules` reads them as Consul 1.16 does.
 """

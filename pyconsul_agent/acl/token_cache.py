@@ -12,7 +12,7 @@ ENTRIES_MAX = 8192
 
 
 class RowCache(Generic[ValueT]):
-    """Rows by key; that there is no such row is never remembered. The least recently used go first."""
+    """A cache of rows by key; the absence of a row is never cached. The least recently used go first."""
 
     def __init__(self, ttl_s: float, entries_max: int = ENTRIES_MAX) -> None:
         self._ttl_s = ttl_s

@@ -1,4 +1,4 @@
-"""User events as agents exchange and keep them. Pure: knows no gossip and no HTTP.
+"""Filters and buffers the user events (`consul event`) that an agent receives. Pure: knows no gossip and no HTTP.
 
 On the wire an event is a `wire.serf.ConsulEvent`. An agent keeps the last 256 that are meant for it:
 the filters are regular expressions on its node name, and on id and tags of its services.

@@ -58,7 +58,7 @@ class _Entry(MutableRecord):
 
 
 class LeafCertificates:
-    """Has no task of its own: those who ask do the work."""
+    """Obtains and renews leaf certificates. It has no task of its own: callers do the work."""
 
     def __init__(self, caller: Caller, cache: Cache, clock: Clock, draw: random.Random, log: Log) -> None:
         self._caller = caller

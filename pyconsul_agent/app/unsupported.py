@@ -1,4 +1,4 @@
-"""Options that this version does not honor. None is ignored in silence.
+"""Reports the configuration options that this version does not honor. None is ignored in silence.
 
 Pure. What is said goes into the log once, at the start.
 """

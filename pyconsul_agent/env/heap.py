@@ -1,4 +1,4 @@
-"""Garbage collection and free memory of an agent that has its process to itself.
+"""Tunes garbage collection and releases free memory, in an agent that has its process to itself.
 
 A full collection walks every object, which at 50,000 services stops the loop for half a second. Rows have no cycles,
 so whatever survives a slow collection is frozen: later ones skip it, and reference counts still free it. A cycle that

@@ -1,4 +1,4 @@
-"""Facts about this process, from /proc and the interpreter; what cannot be read is zero."""
+"""Reads this process's statistics from /proc and the interpreter; what cannot be read is zero."""
 
 from __future__ import annotations
 

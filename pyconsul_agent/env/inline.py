@@ -1,4 +1,4 @@
-"""Jobs: tasks for requests, which start in the callback that has read one and resume in the one that brings its reply.
+"""Jobs: light tasks for requests, which start and resume inside I/O callbacks, without a turn of the event loop.
 
 asyncio's own task takes a turn of the loop for each of these. A `Job` is a third-party task in the sense of "Extending
 asyncio" in Python's documentation: `current_task()` returns it, `all_tasks()` lists it, it has a context of its own,

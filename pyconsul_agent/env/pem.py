@@ -1,4 +1,4 @@
-"""Files of certificates and keys, as they are found in the wild: with a BOM, as UTF-16, with CRLF, text around blocks,
+"""Reads PEM files of certificates and keys, also with a BOM, as UTF-16, with CRLF, with text around blocks,
 indented as in YAML, or on one line as in a variable.
 
 Errors name the file and what is wrong with it, never what it holds: it may be a private key.

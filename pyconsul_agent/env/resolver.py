@@ -1,4 +1,4 @@
-"""Names to addresses by the system's own means: its files, its DNS servers, its order.
+"""Resolves host names with the operating system's resolver.
 
 A look-up whose DNS server is silent takes half a minute, and nothing can end it. So each has a thread of its own, for
 which nobody waits: neither other look-ups nor the end of the process.

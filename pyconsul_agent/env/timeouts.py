@@ -1,4 +1,4 @@
-"""`asyncio.timeout` as later versions of Python have it.
+"""Timeouts for asyncio: a backport of `asyncio.timeout` as later versions of Python have it.
 
 Up to 3.11.3 (Debian 12 has 3.11.2) a task that was ever cancelled and went on is never told TimeoutError again: the
 timeout's own cancellation goes through and ends the task. `asyncio.TaskGroup` leaves such a trace of a cancellation in

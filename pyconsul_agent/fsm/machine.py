@@ -1,4 +1,4 @@
-"""The replicated state machine as consensus sees it: entries in, results out; a snapshot and back.
+"""The replicated state machine that raft drives: applies log entries, and saves and restores snapshots.
 
 What it must not know: raft's terms and votes (but for chunking), the network, any clock. `now` is a function handed in
 that only dates lock delays, which are local to a server.

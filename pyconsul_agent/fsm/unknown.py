@@ -1,4 +1,5 @@
-"""Commands and records of later servers with parts that we do not know (docs/reference/differences.md#unknown-data).
+"""Handles commands and snapshot records of later servers with unknown parts
+(docs/reference/differences.md#unknown-data).
 
 They are committed, so they cannot be refused to their sender: each is kept, or its loss is noted by name.
 """

@@ -1,4 +1,6 @@
-"""The raft core: inputs to the rule that handles them, effects out. It holds no rule itself.
+"""The entry point of the raft state machine: dispatches each input to its rule, and returns the effects.
+
+It holds no rule itself.
 
 It must not know clock, disk, network or state machine; see `raft.types` for the contract with its driver.
 """

@@ -470,7 +470,6 @@ class Serf:
         return there | set(self._table.lost.values())
 
     def member(self, name: str) -> Member | None:
-        """One member."""
         record = self._table.records.get(name)
         return None if record is None else record.member
 

@@ -1,4 +1,4 @@
-"""Looking for members that failed, and for those of an earlier life that were not seen again.
+"""Reconnects to failed members, and to those known before a restart that were not seen again.
 
 Nobody knows who else is looking, so each throws dice such that all together make a few attempts a round.
 """

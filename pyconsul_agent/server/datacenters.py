@@ -1,4 +1,4 @@
-"""The datacenters as gossip shows them: which there are, how far they are, who their servers are."""
+"""The datacenters known by WAN gossip, with their distances and their servers."""
 
 from __future__ import annotations
 

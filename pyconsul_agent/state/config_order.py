@@ -1,4 +1,4 @@
-"""An order of single writes that leads from one set of config entries to another.
+"""Orders the writes that turn one set of config entries into another, so that each passes validation.
 
 Each write is validated against the stored entries. Entries that changed together, such as a protocol and the gateway
 that names it, can be invalid one without the other in every order. Then the entries that depend on others are taken out

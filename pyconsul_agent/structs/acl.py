@@ -55,13 +55,13 @@ class ACLNodeIdentity(GoStruct):
 
 
 class ACLTemplatedPolicyVariables(GoStruct):
-    """Consul's `ACLTemplatedPolicyVariables` (1.17)."""
+    """The values that a templated policy fills into its template (Consul 1.17)."""
 
     name: str = wire("Name", default="", json="name")
 
 
 class ACLTemplatedPolicy(GoStruct):
-    """Consul's `ACLTemplatedPolicy` (1.17)."""
+    """A token's or role's link to a built-in policy template (Consul 1.17)."""
 
     template_name: str = wire("TemplateName", default="")
     template_variables: ACLTemplatedPolicyVariables | None = wire("TemplateVariables", default=None, json_omit=True)

@@ -1,4 +1,4 @@
-"""The parts of config entries that are stored without effect here, and those that Consul 1.10 does not have."""
+"""Finds the parts of config entries that are stored without effect here, and those that Consul 1.10 lacks."""
 
 from __future__ import annotations
 

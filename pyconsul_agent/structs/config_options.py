@@ -1,4 +1,7 @@
-"""Blocks of config entries that came after Consul 1.10. Loaded when the first entry is decoded."""
+"""Data types of the nested blocks that config entries gained after Consul 1.10.
+
+Loaded when the first entry is decoded.
+"""
 
 from __future__ import annotations
 

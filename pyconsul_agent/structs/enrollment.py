@@ -1,4 +1,6 @@
-"""Enrollment's rows, files and calls. Ours; only enrolled agents import it.
+"""Data types of enrollment, by which machines get credentials: stored rows, files, RPC requests and replies.
+
+Ours; only enrolled agents import it.
 
 See docs/internals/decisions/0018-enrollment.md.
 Certificates and private keys are PEM, a fingerprint is the SHA-256 of a public key in hex, times are Unix seconds.

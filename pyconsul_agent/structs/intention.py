@@ -1,4 +1,7 @@
-"""Intentions: who may connect to whom. As rows of their own (before 1.9) and as service-intentions entries."""
+"""Data types of intentions, the rules for which service may connect to which.
+
+As rows of their own (before 1.9) and as service-intentions entries.
+"""
 
 from __future__ import annotations
 

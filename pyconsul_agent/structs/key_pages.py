@@ -1,4 +1,4 @@
-"""A page of a tree of keys. Consul has no such call."""
+"""The request and reply of paginated KV listings. Consul has no such call."""
 
 from __future__ import annotations
 

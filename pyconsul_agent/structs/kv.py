@@ -1,4 +1,7 @@
-"""The KV row. Keys are bytes: Consul compares and orders them bytewise and they may be any bytes."""
+"""The record of one entry of the key-value store.
+
+Keys are bytes: Consul compares and orders them bytewise and they may be any bytes.
+"""
 
 from __future__ import annotations
 

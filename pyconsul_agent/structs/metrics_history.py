@@ -1,4 +1,7 @@
-"""The last hour of an agent's commit time, leader and loop lag. Ours: Consul has nothing like it."""
+"""Data types of the metrics history: the last hour of an agent's commit time, leader and loop lag.
+
+Ours: Consul has nothing like it.
+"""
 
 from __future__ import annotations
 

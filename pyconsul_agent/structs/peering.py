@@ -1,4 +1,4 @@
-"""Replies of the methods that only agents of Consul 1.13 and later call."""
+"""Replies of the cluster peering RPCs, which only agents of Consul 1.13 and later call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The session row."""
+"""The record of a session, which holds locks on keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work on many rows, cut into slices so that no request holds the event loop.
+"""Cuts work on many rows into slices, so that no request blocks the event loop.
 
 Such work is a generator (`Steps`) that yields between two slices and returns its result. `env.pacing.paced` runs it
 with a turn of the loop at each yield, `whole` without any. Work on at most `LARGE` rows never yields. Slices are

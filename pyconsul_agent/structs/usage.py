@@ -1,4 +1,4 @@
-"""`Operator.Usage`: the size of the catalog."""
+"""The request and reply of `Operator.Usage`: counts of nodes, services and instances."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Virtual IPs of services in the mesh. An `ip` is an offset from 240.0.0.0, as an address of 4 or 16 bytes."""
+"""Data types of the virtual IPs of services in the mesh.
+
+An `ip` is an offset from 240.0.0.0, as an address of 4 or 16 bytes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Structs that carry config entries. Each travels as one raw string, and in it values one after another:
+"""The msgpack codec of config entries and of the RPC structs that carry them.
+
+Each travels as one raw string, and in it values one after another:
 
 | struct                        | values                                                          |
 |-------------------------------|-----------------------------------------------------------------|

@@ -1,4 +1,4 @@
-r"""DNS messages: a parser that believes nothing, and a writer that compresses names as Go's DNS library does.
+r"""Parses and encodes DNS messages; names are compressed as Go's DNS library does.
 
 Names are text in presentation form with a final dot: octets outside printable ASCII are `\DDD` and special characters
 have a backslash before them, so that a name compares with catalog names as Consul compares it. The writer also takes

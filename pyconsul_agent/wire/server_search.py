@@ -1,4 +1,4 @@
-"""The datagrams that ask the local network for known servers, and that answer.
+"""Encodes and decodes the datagrams with which an agent searches the local network for known servers.
 
     question: "pcq1" nonce[16] proof[16]...        answer: "pca1" nonce[16] proof[16] port[2] host
 

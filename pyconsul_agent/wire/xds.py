@@ -1,4 +1,4 @@
-"""Envoy's messages as Protocol Buffers.
+"""Encodes and decodes Envoy's xDS messages as Protocol Buffers.
 
 What is sent is written as documents with the field names of Envoy's API, and encoded by the table `xds_schema`.
 None is left out; durations are nanoseconds, enums their names, wrapped scalars their values; an `Any` has `@type`.

@@ -1,4 +1,4 @@
-"""The frames of yamux and the events of its session: the words that `wire.yamux` and its users share.
+"""The frame format of yamux, and the events that a session reports.
 
 Every frame starts with 12 bytes, big-endian:
 

@@ -1,4 +1,7 @@
-"""Listeners and their filters, with what a proxy has set for all of them. All raise ValueError."""
+"""Builds Envoy's listeners and their filters, with the proxy's settings that apply to all of them.
+
+All raise ValueError.
+"""
 
 from __future__ import annotations
 

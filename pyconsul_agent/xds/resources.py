@@ -1,4 +1,7 @@
-"""Every resource of a proxy. A part that cannot be built is left out and named; the others stay up to date."""
+"""Builds all Envoy resources (listeners, routes, clusters, endpoints) of one proxy from its snapshot.
+
+A part that cannot be built is left out and named; the others stay up to date.
+"""
 
 from __future__ import annotations
 

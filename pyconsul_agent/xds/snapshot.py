@@ -1,4 +1,4 @@
-"""The one model of a proxy's configuration: sidecars and gateways differ only in which parts they have.
+"""`ProxySnapshot`: the inputs from which the Envoy resources of a sidecar or a gateway are built.
 
 |                     | destinations        | upstreams           |
 |---------------------|---------------------|---------------------|

@@ -1,4 +1,7 @@
-"""TLS inside the mesh, and the versions and cipher suites of config entries. All raise ValueError."""
+"""Builds Envoy's TLS settings: those inside the mesh, and the versions and cipher suites of config entries.
+
+All raise ValueError.
+"""
 
 from __future__ import annotations
 

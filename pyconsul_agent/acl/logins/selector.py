@@ -1,4 +1,4 @@
-"""Selectors of binding rules: filter expressions, with two rules that keep a login from more than was meant.
+"""Evaluates the selectors of ACL binding rules: filter expressions on a login's identity, with two safeguards.
 
 Names are bound in lower case, so a comparison that excludes must exclude every spelling of a field that goes into the
 name. And a claim that a token lacks matches no regular expression; in Consul's filters it matches all.

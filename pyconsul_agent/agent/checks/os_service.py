@@ -1,4 +1,4 @@
-"""Checks of services of the operating system. Consul has them since 1.15, for Windows only."""
+"""Health checks of operating system services (`os_service`). Consul has them since 1.15, for Windows only."""
 
 from __future__ import annotations
 

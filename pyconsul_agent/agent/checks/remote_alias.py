@@ -1,4 +1,4 @@
-"""An alias of another node, or of a service there: follows the checks that the servers know."""
+"""Alias checks that mirror the health of another node, or of a service there, as the servers know it."""
 
 from __future__ import annotations
 

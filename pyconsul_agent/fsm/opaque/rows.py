@@ -1,4 +1,7 @@
-"""Rows that are protobuf messages. Their snapshot record is the message as one msgpack string."""
+"""Tables of protobuf rows that later versions of Consul write, kept only for snapshots.
+
+Their snapshot record is the message as one msgpack string.
+"""
 
 from __future__ import annotations
 

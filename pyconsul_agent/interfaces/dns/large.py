@@ -1,4 +1,4 @@
-"""Answers for services of more than `LARGE` instances, made in slices and of no more instances than can fit. Pure."""
+"""Builds DNS answers for services of more than `LARGE` instances: in slices, and from only as many as can fit. Pure."""
 
 from __future__ import annotations
 

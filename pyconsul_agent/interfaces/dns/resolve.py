@@ -1,4 +1,4 @@
-"""The records that answer a DNS question. Pure: look-ups and chased names are handed in.
+"""Builds the resource records that answer a DNS question. Pure: look-ups and chased names are handed in.
 
 The rules are those of Consul 1.10.
 """

@@ -1,4 +1,4 @@
-"""The routes of `/v1/acl/` and of other token management while ACLs are off: all answer that they are."""
+"""The routes of `/v1/acl/` and of other token management while ACLs are off: all answer that ACLs are disabled."""
 
 from __future__ import annotations
 

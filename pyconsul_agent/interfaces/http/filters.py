@@ -1,4 +1,4 @@
-"""`?filter=` where the agent itself answers. Elsewhere servers filter."""
+"""Applies `?filter=` expressions on the routes that the agent answers itself. Elsewhere servers filter."""
 
 from __future__ import annotations
 

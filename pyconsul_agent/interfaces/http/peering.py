@@ -1,4 +1,7 @@
-"""The lists of cluster peering. This agent cannot peer, so they are empty; tools ask for them all the same."""
+"""The HTTP routes that list cluster peerings.
+
+This agent cannot peer, so they are empty; tools ask for them all the same.
+"""
 
 from __future__ import annotations
 

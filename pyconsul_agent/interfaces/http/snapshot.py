@@ -1,4 +1,4 @@
-"""`/v1/snapshot`: the state of the cluster as an archive, and back."""
+"""`/v1/snapshot`: saves the cluster's state as an archive, and restores it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/txn`: several operations, all or none."""
+"""`/v1/txn`: atomic transactions of several KV and catalog operations."""
 
 from __future__ import annotations
 

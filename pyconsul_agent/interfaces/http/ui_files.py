@@ -1,4 +1,4 @@
-"""The web interface's files as answers: the built-in ones, or those of a folder (`ui_config.dir`).
+"""Serves the web interface's static files: the built-in ones, or those of a folder (`ui_config.dir`).
 
 The built-in ones are joined and compressed at the first visit, once for the whole process. Their addresses carry a hash
 of what is in them, so a browser asks for each only once; the page itself is never kept. What only a visit needs is

@@ -1,4 +1,4 @@
-"""The health of a datacenter in one small answer: every service counted, and only failing instances in full. Pure.
+"""The web interface's health summary of a datacenter: counts for each service, and failing instances in full. Pure.
 
 A sidecar's checks count for the instance beside it, since the mesh cannot reach that instance without its proxy.
 """

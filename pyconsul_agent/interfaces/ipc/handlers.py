@@ -1,6 +1,4 @@
-"""The commands of the legacy RPC, but for those that belong to a connection: `handshake`, `monitor` and `stop` are in
-`server`, with the bytes.
-"""
+"""Handlers of the legacy RPC's commands; `handshake`, `monitor` and `stop` belong to a connection, in `server`."""
 
 from __future__ import annotations
 

@@ -420,7 +420,6 @@ class GossipPool:
         return self._driver.serf.members()
 
     def member(self, name: str) -> Member | None:
-        """One member."""
         return self._driver.serf.member(name)
 
     def local_member(self) -> Member:

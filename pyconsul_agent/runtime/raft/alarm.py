@@ -1,4 +1,4 @@
-"""The timer for the core's deadline, which changes with almost every message and mostly to a later time."""
+"""The timer for the raft core's deadline, which changes with almost every message and mostly to a later time."""
 
 from __future__ import annotations
 

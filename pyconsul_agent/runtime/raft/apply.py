@@ -1,4 +1,4 @@
-"""Gives committed entries to the state machine, in order and once, and ends the tickets of those who wait for them.
+"""Applies committed entries to the state machine, in order and once, and hands the results to their proposers.
 
 Entries are applied on the loop in slices short enough that heartbeats are answered in between. An entry that the state
 machine cannot apply is fatal: skipping it would make this server differ from all others.

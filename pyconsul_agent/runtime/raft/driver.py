@@ -317,7 +317,6 @@ class RaftNode(RaftStatus):
         await self._change("move_servers", addresses=addresses)
 
     async def remove_server(self, id: str) -> None:
-        """Remove a server."""
         await self._change("remove_server", Server(id=id))
 
     async def transfer_leadership(self, id: str = "") -> None:

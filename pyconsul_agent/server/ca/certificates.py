@@ -1,4 +1,4 @@
-"""The CA's certificates, whoever made them: their names, their checks, the rows that describe them.
+"""Names and validates the Connect CA's certificates, of any provider, and builds the rows that describe them.
 
 Texts are PEM, times are whole seconds since 1970, bad input raises ValueError.
 """

@@ -1,4 +1,4 @@
-"""Certificate signing requests: what is taken from them, and what is refused. Bad input raises ValueError."""
+"""Parses and validates certificate signing requests for Connect's CA. Bad input raises ValueError."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The CA of the primary datacenter, as the leader of another one calls it."""
+"""The RPCs by which a secondary datacenter's leader calls the primary's Connect CA."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Intention.*: who may connect to whom, one by one. They are kept in service-intentions entries."""
+"""Intention.*: reads and writes single intentions, the rules for which service may connect to which.
+
+They are kept in service-intentions entries.
+"""
 
 from __future__ import annotations
 

@@ -138,7 +138,6 @@ class Sessions(StoreFamily):
 
     @queries(methods.SESSION_NODE_SESSIONS, View)
     def node_sessions(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
-        """Sessions of a node."""
         index, rows = sessions.of_node(store, watch, request.node)
         return IndexedSessions(index=index, sessions=tuple(rows))
 

@@ -1,4 +1,4 @@
-"""Txn.*: several operations, all or none."""
+"""Txn.*: atomic transactions of several KV and catalog operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The journal of one server: a tail of rows in memory, segments behind it, and the indexes that it vouches for.
+"""One server's journal of changes: recent rows in memory, older ones in segments, and the indexes that it covers.
 
 A commit only appends to the tail. A task writes the tail out, and nothing waits for that task. What a crash loses is
 made again when raft replays its log; so a write is synced only when a snapshot is about to replace the log, and at the

@@ -1,4 +1,4 @@
-"""The plan that makes a tree of keys what it was at an earlier index. Pure."""
+"""Plans a rollback: the operations that return a tree of keys to its state at an earlier index. Pure."""
 
 from __future__ import annotations
 

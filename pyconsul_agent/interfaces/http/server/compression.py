@@ -1,4 +1,4 @@
-"""gzip for answers: when a client accepts it, and how it is made."""
+"""gzip compression of HTTP responses, for clients that accept it."""
 
 from __future__ import annotations
 

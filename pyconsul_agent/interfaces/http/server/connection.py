@@ -1,4 +1,4 @@
-"""One HTTP connection: bytes in, answers out, in the order of the requests and one at a time.
+"""The protocol of one HTTP connection: reads its requests and answers them in order, one at a time.
 
 Every request goes into a queue, which one job (`env.inline`) empties through the pipeline: it starts in the callback
 that has read the request, and has no task unless a handler needs one. In front of that, for a connection with nothing

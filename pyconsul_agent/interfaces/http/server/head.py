@@ -1,4 +1,4 @@
-"""A request while it is read: its head, the rules of its framing, and the answers to what is refused. Pure."""
+"""The head of an HTTP request while it is parsed, the rules of its framing, and the responses that refuse it. Pure."""
 
 from __future__ import annotations
 

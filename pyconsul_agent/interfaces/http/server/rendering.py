@@ -1,4 +1,4 @@
-"""Responses as bytes of HTTP/1. Pure but for the body of a stream."""
+"""Encodes responses as bytes of HTTP/1. Pure but for the body of a stream."""
 
 from __future__ import annotations
 

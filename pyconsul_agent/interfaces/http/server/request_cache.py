@@ -1,4 +1,4 @@
-"""Requests and header blocks that came before, kept by their bytes so that they need not be parsed again.
+"""A cache of parsed HTTP requests and header blocks, keyed by their bytes.
 
 A client that repeats a request sends the same bytes. One that asks for another key, or writes another value, changes
 the request line and the body, hardly ever the headers. So:

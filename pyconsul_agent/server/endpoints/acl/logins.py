@@ -1,4 +1,4 @@
-"""ACL.AuthMethod*, ACL.BindingRule*, ACL.Login and ACL.Logout: tokens for those whom somebody else vouches for.
+"""ACL.AuthMethod*, ACL.BindingRule*, ACL.Login and ACL.Logout: tokens in exchange for external credentials.
 
 They belong to each datacenter, if that stores tokens.
 """
