@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.app.earlier_cluster import give_way
@@ -16,9 +17,9 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, RPCError
-from pyconsul_agent.runtime.enrollment.ca_copy import keep_ca_copy
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
@@ -30,6 +31,9 @@ from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.swim.keyring import Keyring
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
+
+CA_COPY_RETRY_S = 5.0
 
 
 class Enrollment:
@@ -133,3 +137,23 @@ class Enrollment:
 
 def _keyring(trust: Trust) -> Keyring:
     return Keyring(tuple(map(bytes.fromhex, trust.gossip_keys)))
+
+
+async def keep_ca_copy(path: str, identity_store: IdentityStore, env: Env, log: Log) -> None:
+    """Keep the cluster's CA certificates in the file `enrollment.ca_copy`, for local programs that call HTTPS.
+
+    Until cancelled: writes it at the start, and whenever the CAs change. During a rotation it has both.
+    """
+    throttled, written = ThrottledLog(env.clock.monotonic), b""
+    while True:
+        seen = identity_store.changed.version
+        wanted = "".join(each.certificate for each in identity_store.trust.authorities).encode()
+        try:
+            if wanted != written:
+                await env.blocking(partial(env.files.write_atomic, path, wanted, mode=0o644))
+        except OSError as error:
+            throttled.say(log.error, "cannot write enrollment.ca_copy, trying again", file=path, error=error.strerror)
+            await sleep(CA_COPY_RETRY_S)
+        else:
+            written = wanted
+            await identity_store.changed.after(seen)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Hashable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.client.fail_fast_calls import FailFastCalls
-from pyconsul_agent.client.read_shortcuts import ClientReads
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import Streams
 from pyconsul_agent.env.base import Env
@@ -22,6 +21,7 @@ from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import IDLE_ON_CLIENT_S, IDLE_STREAMS_ON_CLIENT, RPCPool, ServerAddress
+from pyconsul_agent.runtime.rpc.shared_reads import SharedReads
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, client_tags, parse_server
@@ -33,6 +33,7 @@ from pyconsul_agent.structs.requests import SnapshotRequest, TransferLeaderReque
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.telemetry.instruments import Instruments
+from pyconsul_agent.telemetry.meters import RPCMeter
 from pyconsul_agent.version import VERSION
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -41,6 +42,33 @@ if TYPE_CHECKING:
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
+
+
+class ClientReads(SharedReads):
+    """Implements `agent.read_shortcuts.Reads` by forwarding every read. `bucket` is `limits.rpc_rate`."""
+
+    def __init__(
+        self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
+    ) -> None:
+        super().__init__(pool, log, server=router.first, retries=router.retries, count=meter.own_calls)
+        self.datacenter = datacenter
+        self._bucket = bucket
+        self._router = router
+
+    def forwards(self, stale: bool) -> bool:
+        return self._bucket.unlimited and (stale or not self._router.lacks_leader)
+
+    def key(self, key: bytes, secret: str, stale: bool) -> None:
+        return None
+
+    def answer(self, method: Method[Any, Any], request: Any) -> None:
+        return None
+
+    def stale_stamp(self, part: str) -> None:
+        return None
+
+    def last_contact(self) -> int:
+        return 0
 
 
 class ClientConfig(MemberConfig, kw_only=True):

@@ -9,9 +9,9 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Sequence
+from operator import attrgetter
 
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
-from pyconsul_agent.config.choices import check_choices
 from pyconsul_agent.config.definitions import problems, startup_warnings
 from pyconsul_agent.config.options import Options, Performance, Resolved
 from pyconsul_agent.config.templates import expand
@@ -22,7 +22,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.service_rules import meta_problem
-from pyconsul_agent.version import VersionGate
+from pyconsul_agent.version import PRESENTABLE, VersionGate
 from pyconsul_agent.wire.cloud_join import is_cloud
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 
@@ -43,6 +43,19 @@ DOCUMENTATION = "See https://www.consul.io/docs/internals/consensus.html#deploym
 
 NO_START = "no agent starts without it"
 """The end of a warning about a file or folder that this machine lacks."""
+CHOICES = {
+    "present_version": ("", *PRESENTABLE),
+    "default_intention_policy": ("", "allow", "deny"),
+    "dns_config.recursor_strategy": ("sequential", "random"),
+    "limits.request_limits.mode": ("disabled", "permissive", "enforcing"),
+}
+TIMEOUTS_S_MIN = {
+    "http_config.read_header_timeout": 1,
+    "http_config.read_timeout": 1,
+    "http_config.write_timeout": 1,
+    "http_config.idle_timeout": 10,
+}
+"""Zero or less is no time-out at all."""
 
 
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
@@ -435,3 +448,13 @@ def _performance(options: Options) -> Performance:
         raft_election_timeout_s=times[1] * multiplier,
         raft_leader_lease_timeout_s=times[2] * multiplier,
     )
+
+
+def check_choices(options: Options) -> None:
+    """Check keys that take one of a few words, and time-outs that have a minimum. Raises ConfigError."""
+    for key, words in CHOICES.items():
+        if (given := attrgetter(key)(options)) not in words:
+            raise ConfigError(f"{key} cannot be {given!r}. Must be one of {', '.join(filter(None, words))}")
+    for key, least_s in TIMEOUTS_S_MIN.items():
+        if 0 < (given := attrgetter(key)(options)) < least_s:
+            raise ConfigError(f"{key} must be at least {least_s}s, was: {given:g}s")

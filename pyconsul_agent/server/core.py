@@ -12,21 +12,24 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.record import Record, replace
+from pyconsul_agent.runtime.gossip.member import lan_pool, pool_options
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress, call_timeout_for
+from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, ServerTags, server_tags, wan_name, wan_rules
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
-from pyconsul_agent.server.gossip_pools import make_pools
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.methods import HISTORY_HEAD
 from pyconsul_agent.telemetry.instruments import Instruments
+from pyconsul_agent.telemetry.net_meters import GossipMeter
+from pyconsul_agent.version import VERSION
 
 
 class Core(Record):
@@ -114,3 +117,31 @@ def make_core(
         directory=directory,
         datacenters=Datacenters(config.datacenter, config.primary_datacenter, directory, lan, wan),
     )
+
+
+def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:
+    """Create the LAN and the WAN gossip pool; no WAN where its port is off."""
+    tags = ServerTags(
+        datacenter=config.datacenter, node_id=config.node_id, build=config.build, port=config.rpc_port,
+        bootstrap=config.bootstrap, expect=config.expect, wan_join_port=config.wan_port, use_tls=config.has_ca,
+        acls=ACLS_OFF if config.acl is None else ACLS_ON, release=VERSION,
+        grpc_port=config.grpc_port, grpc_tls_port=config.grpc_tls_port,
+    )  # fmt: skip
+    lan = lan_pool(config, env, log, meter, server_tags(tags))
+    if config.wan_port <= 0:
+        return lan, None
+    options = pool_options(
+        config,
+        env,
+        log,
+        "remote",
+        name=wan_name(config.node_name, config.datacenter),
+        tags=server_tags(tags, wan=True),
+        bind_host=config.serf_wan_bind,
+        bind_port=config.wan_port,
+        advertise=(config.advertise_wan, config.wan_port),
+        swim=config.wan,
+        serf=config.wan_serf,
+        veto=wan_rules,
+    )
+    return lan, GossipPool(env, log.named("serf.wan"), options, meter)

@@ -23,8 +23,8 @@ from pyconsul_agent.runtime.rpc.server import RPCServer
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.acl.control import Admit, access_control
 from pyconsul_agent.server.acl.http_client import HTTPClient
+from pyconsul_agent.server.acl.parts import AccessControl, Admit
 from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
 from pyconsul_agent.server.config import ServerConfig
@@ -283,3 +283,15 @@ class ServerNode(ServerDelegate):
     async def _accept_raft(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         self._core.meters.rpc.raft_handoff.add()
         await self._raft.accept(reader, writer, f"{peer[0]}:{peer[1]}")
+
+
+def access_control(core: Core, remote: Remote, web: HTTPClient | None) -> AccessControl:
+    """The access control that the configuration asks for. `remote` makes calls of this server's own."""
+    settings = core.config.acl
+    if settings is None:
+        return AccessControl()
+    assert web is not None, "a server with ACLs needs a way to ask identity providers"
+    # What only servers with ACLs need takes a good part of a start to read.
+    from pyconsul_agent.server.acl.enabled import enabled
+
+    return enabled(core, remote, web, settings)

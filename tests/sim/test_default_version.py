@@ -51,7 +51,7 @@ def test_an_addition_waits_for_a_server_of_consul_and_names_it(monkeypatch):
     async def scenario(run):
         await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "web"})
         monkeypatch.setattr("pyconsul_agent.version.CONSUL_REVISION", "abc")  # as in the build tag of Consul
-        monkeypatch.setattr("pyconsul_agent.server.gossip_pools.VERSION", "")  # which has no tag of ours
+        monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # which has no tag of ours
         old = run.cluster.add("old", "10.0.0.31", server=True, retry_join=["10.0.0.11"], present_version="1.10.11")
         old.start()
         await asyncio.sleep(15)

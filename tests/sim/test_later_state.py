@@ -95,7 +95,7 @@ def test_diagnosis_names_an_upstream_at_a_peer_while_it_is_registered():
 def test_diagnosis_names_a_later_consul_before_it_has_written_anything(monkeypatch):
     async def scenario(run):
         assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
-        monkeypatch.setattr("pyconsul_agent.server.gossip_pools.VERSION", "")  # hides our tag
+        monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # hides our tag
         run.cluster.add("theirs", "10.0.0.31", server=True, retry_join=["10.0.0.11"], present_version="1.16.4").start()
         await asyncio.sleep(5)
         [line] = (await run.json("server1", "/v1/status/diagnosis"))["Divergence"]

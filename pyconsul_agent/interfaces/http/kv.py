@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
 from urllib.parse import unquote_to_bytes
 
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import parsed
-from pyconsul_agent.interfaces.http.key_pages import read_page
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_of,
@@ -21,9 +25,10 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Re
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.interfaces.http.session import UUID
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.key_pages import PAGE_MAX, KeyPageRequest
+from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.key_pages import PAGE_MAX, KeyPage, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET, KVS_LIST, KVS_LIST_KEYS
+from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET, KVS_LIST, KVS_LIST_KEYS, KVS_PAGE
 from pyconsul_agent.structs.requests import KeyListRequest, KeyRequest, KVSRequest
 from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 
@@ -31,6 +36,7 @@ PREFIX = "/v1/kv/"
 CHUNKED_BYTES_MAX = 4 * 1024 * 1024
 """compat: Consul checks the declared length only, and takes any chunked body; ours has a limit too."""
 RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
+RowT = TypeVar("RowT")
 
 
 class KV:
@@ -187,3 +193,21 @@ def validate_key(key: bytes) -> None:
 def _refuse_conflicts(request: Request, *names: str) -> None:
     if sum(name in request.query for name in names) > 1:
         raise HTTPError(400, f"Conflicting flags: {request.query.encode()}")
+
+
+async def read_page(caller: Caller, asked: KeyPageRequest) -> KeyPage:
+    """One page of a listing. Servers that know no pages send the whole tree, which is cut here. Raises ConsulError."""
+    with suppress(UnknownMethod):
+        return await read(caller, KVS_PAGE, asked, error_headers=False)
+    if asked.names_only:
+        names = await read(caller, KVS_LIST_KEYS, converted(asked, KeyListRequest), error_headers=False)
+        keys = _cut(names.keys, asked, lambda name: name.encode("utf-8", "surrogateescape"))
+        return converted(names, KeyPage, keys=keys)
+    whole = converted(asked, KeyRequest, key=asked.prefix)
+    tree = await read(caller, KVS_LIST, whole, error_headers=False)
+    return converted(tree, KeyPage, entries=_cut(tree.entries, asked, lambda entry: entry.key))
+
+
+def _cut(rows: tuple[RowT, ...] | None, asked: KeyPageRequest, key: Callable[[RowT], bytes]) -> tuple[RowT, ...]:
+    start = bisect_right(rows or (), asked.after, key=key)
+    return (rows or ())[start : start + asked.limit if asked.limit else None]

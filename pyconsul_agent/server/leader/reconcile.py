@@ -6,14 +6,13 @@ deregistered. Servers are also taken into, or out of, the raft configuration.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.serf.consul import ServerInfo, grpc_ports, parse_server
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_of
-from pyconsul_agent.server.leader.addresses import moved
 from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
 from pyconsul_agent.server.leader.session_ttl import patience_s
 from pyconsul_agent.server.protocols import Measure, Membership, Proposer, unmeasured
@@ -337,3 +336,28 @@ def may_remove(configuration: Configuration, ids: Sequence[str]) -> bool:
     removed = sum(server.id in ids for server in voters)
     quorum = len(voters) // 2 + 1
     return removed <= len(voters) - quorum
+
+
+def moved(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, str]:
+    """The addresses to change, by raft ID. `alive`: where the living servers are, by raft ID (`ip:port`).
+
+    A server that is down and whose old address one of the configuration has now gets the address that this one left:
+    containers that start in another order exchange theirs. Addresses stay unique, else nothing is changed yet.
+
+    Raft dials a server where gossip sees it. The address in the configuration is what remains after a restart of all,
+    and what `/v1/status/peers` shows; a leader that finds it outdated takes that for a move, never for another server.
+    """
+    servers = configuration.servers or ()
+    present = {server.id: server.address for server in servers}
+    wanted = {id_: alive.get(id_, address) for id_, address in present.items()}
+    taken_by = {wanted[id_]: id_ for id_ in present if id_ in alive}
+    for id_ in present:
+        if id_ in alive:
+            continue
+        address = present[id_]
+        while (other := taken_by.get(address)) is not None:
+            address = present[other]
+        wanted[id_] = address
+    if len(set(wanted.values())) != len(wanted):
+        return {}  # two are said to live at one address: gossip has not heard everything yet
+    return {id_: address for id_, address in wanted.items() if address != present[id_]}

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from pyconsul_agent.server.leader.addresses import moved
+from pyconsul_agent.server.leader.reconcile import moved
 from pyconsul_agent.structs.raft import Configuration, Server
 
 
