@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import parse_server
@@ -40,7 +41,8 @@ class Search:
         self._own_id = own_id
         self._datacenter = datacenter
         self._is_server = is_server
-        self._servers = {server.id: server for server in memory.servers[-SERVERS_MAX:]}
+        self._servers = BoundedCache[str, KnownServer](SERVERS_MAX)
+        self._servers.update((server.id, server) for server in memory.servers[-SERVERS_MAX:])
         self._left = memory.left
         self._ends = now + SETTLED_S
         self._pause_s = PAUSE_MIN_S
@@ -73,17 +75,15 @@ class Search:
         row = KnownServer(info.id, info.name, endpoint(member.address, member.port))
         if self._servers.get(info.id) == row:
             return False
-        self._servers.pop(info.id, None)
-        self._servers[info.id] = row
-        if len(self._servers) > SERVERS_MAX:
-            del self._servers[next(iter(self._servers))]
+        self._servers.put(info.id, row)
         return True
 
     def look(self, members: Sequence[Member], now: float, *, is_settled: bool) -> Round:
         """Who is missing among `members`. `is_settled`: there is a leader, or for a client a server."""
         if is_settled and now > self._ends:
             known = {member.tags.get("id") for member in members}
-            self._servers = {server.id: server for server in self._servers.values() if server.id in known}
+            for server_id in self._servers.keys() - known:
+                del self._servers[server_id]
         missing = self._missing(members)
         if not missing:
             # Our own place as well, since after the next start somebody else may have it. While others are missing the

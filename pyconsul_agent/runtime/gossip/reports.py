@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
@@ -57,7 +58,7 @@ class Reports:
         self._member = member
         self._send = send
         self._own: Report | None = None
-        self._asked: dict[str, dict[float, bool]] = {}
+        self._asked: dict[str, BoundedCache[float, bool]] = {}
         """By member and stamp, whether the last questions were answered."""
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
@@ -78,11 +79,9 @@ class Reports:
     async def ask(self, members: Sequence[Member]) -> None:
         """Return when all have answered, or after `ANSWER_S`."""
         stamp = self._clock.monotonic()
-        self._asked = {member.name: self._asked.get(member.name, {}) for member in members}
+        self._asked = {member.name: self._asked.get(member.name) or BoundedCache(QUESTIONS_KEPT) for member in members}
         for answered in self._asked.values():
-            answered[stamp] = False
-            if len(answered) > QUESTIONS_KEPT:
-                del answered[next(iter(answered))]
+            answered.put(stamp, False)
         self._awaited = set(self._asked)
         self.heard = {name: heard for name, heard in self.heard.items() if name in self._asked}
         if not members:
@@ -102,7 +101,8 @@ class Reports:
 
     def lapses(self, name: str) -> int:
         """How often a member has answered again after it had not, among the last questions."""
-        return sum(now and not before for before, now in pairwise(self._asked.get(name, {}).values()))
+        answers = self._asked[name].values() if name in self._asked else ()
+        return sum(now and not before for before, now in pairwise(answers))
 
     def receive(self, data: bytes) -> None:
         """A message that begins with `REPORT_TYPE`."""

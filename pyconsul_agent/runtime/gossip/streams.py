@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Net, open_stream, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
@@ -63,7 +64,7 @@ class GossipStreams:
         self._answer = answer
         self._accepted = PeerQuotas(PUSH_PULL_STREAMS_MAX)
         self._opened = 0
-        self._wrong_keys: dict[str, tuple[str, float, float]] = {}
+        self._wrong_keys = BoundedCache[str, tuple[str, float, float]](WRONG_KEYS_MAX)
         """By host: the reason, and the times of the first and the last refusal in a row."""
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
@@ -77,9 +78,7 @@ class GossipStreams:
         if refusal:
             now = asyncio.get_running_loop().time()
             first = before[1] if before and now - before[2] < WRONG_KEY_KEPT_S else now
-            if len(self._wrong_keys) >= WRONG_KEYS_MAX:
-                del self._wrong_keys[next(iter(self._wrong_keys))]
-            self._wrong_keys[host] = refusal, first, now
+            self._wrong_keys.put(host, (refusal, first, now))
 
     # --- streams that peers open --------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.agent.read_shortcuts import Reads
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
@@ -95,8 +96,9 @@ class KeyReads:
         self._date = date
         self._batch = answers
         self._reloads = pipeline.reloads
-        self._forms: dict[bytes, _Form | bool] = {}
+        self._forms = BoundedCache[bytes, _Form | bool](ENTRIES_MAX)
         self._recent: dict[bytes, _KeyRead | bool] = {}
+        """No `BoundedCache`: every read of a new key writes here, and emptying a full dict is four times as cheap."""
         """False, in both: not for this path."""
 
     def take(self, data: bytes, done: Done) -> bytes | bool:
@@ -176,9 +178,7 @@ class KeyReads:
             parsed = self._cache.parse(data)
             if parsed is None or not self._cache.came_before(rest):
                 return False
-            if len(self._forms) >= ENTRIES_MAX:
-                self._forms.clear()
-            form = self._forms[rest] = self._form(*parsed) or False
+            form = self._forms.put(rest, self._form(*parsed) or False)
         read = isinstance(form, _Form) and _KeyRead(form, key[1])
         self._remember(data, read)
         return read

@@ -14,6 +14,7 @@ from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.write_shortcuts import Writes
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server.head import Head, taken_whole
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -72,7 +73,7 @@ class KeyWrites:
         self._cache = cache
         self._date = date
         self._reloads = pipeline.reloads
-        self._forms: dict[bytes, _Form | None] = {}
+        self._forms = BoundedCache[bytes, _Form | None](FORMS_MAX)
         """None: not for this path."""
 
     def take(self, data: bytes, done: Callable[[bytes], None]) -> bool:
@@ -102,10 +103,7 @@ class KeyWrites:
         parsed = None if rest in self._forms else self._cache.parse(data)
         if parsed is None or not self._cache.came_before(rest):
             return None
-        if len(self._forms) >= FORMS_MAX:
-            self._forms.clear()
-        form = self._forms[rest] = self._form(*parsed)
-        return form
+        return self._forms.put(rest, self._form(*parsed))
 
     def _form(self, head: Head, raw_target: str) -> _Form | None:
         pipeline, length = self._pipeline, head.length or 0

@@ -14,15 +14,16 @@ The rules:
 * The header block of a PUT or POST tells the length of the body, and what follows the block must be exactly as long.
 * Blocks with passwords are not kept: whoever can measure how long an answer took must not learn of them. Secrets of
   tokens are too long to be guessed, and who has one is told by the answer that it is good.
-* Entries are made the second time that something comes, and all of one kind are dropped when there are too many.
+* Entries are made the second time that something comes. When there are too many, the oldest header block goes; whole
+  requests go all at once, since only the sum of their answers' bytes is known.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TypeVar
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
 
@@ -41,8 +42,6 @@ _END = b"\r\n\r\n"
 _NOT_CACHED = ("cookie", "transfer-encoding", "expect", "upgrade")
 """Headers that may hold passwords, and those that change how the rest is read."""
 
-ValueT = TypeVar("ValueT")
-
 
 class RequestCache:
     """What the connections of one server have read."""
@@ -50,9 +49,9 @@ class RequestCache:
     def __init__(self, head_bytes_max: int) -> None:
         self.bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
         self._requests: dict[bytes, Head] = {}
-        self._headers: dict[bytes, tuple[Mapping[str, str], bool]] = {}
+        self._headers = BoundedCache[bytes, tuple[Mapping[str, str], bool]](ENTRIES_MAX)
         """With whether the connection is kept."""
-        self._headers_with_length: dict[bytes, tuple[Mapping[str, str], int | None]] = {}
+        self._headers_with_length = BoundedCache[bytes, tuple[Mapping[str, str], int | None]](ENTRIES_MAX)
         self._seen: set[int] = set()
         self._answer_bytes = 0
         self.find = self._requests.get
@@ -144,7 +143,7 @@ class RequestCache:
         begin, length = line.end(), head.headers.get("content-length")
         if line[1] == b"GET":
             if length is None and not head.body and len(data) <= self.bytes_max and self.came_before(data[begin:]):
-                _keep(self._headers, data[begin:], (head.headers, head.keep_alive))
+                self._headers.put(data[begin:], (head.headers, head.keep_alive))
             return
         body = self._body_begins(data, begin)
         block, size = data[begin:body], len(data) - body
@@ -153,15 +152,9 @@ class RequestCache:
             return
         is_told = length == str(size) and block.lower().count(b"content-length") == 1
         if (is_told or (length is None and not size)) and self.came_before(block):
-            _keep(self._headers_with_length, block, (head.headers, head.length))
+            self._headers_with_length.put(block, (head.headers, head.length))
 
     def _body_begins(self, data: bytes, begin: int) -> int:
         """Where the block that begins at `begin` has ended; 0 if it is too long or has no end."""
         end = data.find(_END, begin, self.bytes_max)
         return 0 if end < 0 else end + len(_END)
-
-
-def _keep(entries: dict[bytes, ValueT], block: bytes, value: ValueT) -> None:
-    if len(entries) >= ENTRIES_MAX:
-        entries.clear()
-    entries[block] = value
