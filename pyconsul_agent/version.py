@@ -95,7 +95,7 @@ class Presented:
     policy_name_slash: bool = _added(1, 16, 1)
     """The name of a policy may have one slash."""
     later_errors: bool = _since(1, 13)
-    """Errors have the texts and statuses of 1.16.4 (see `later_errors.py`); some came in earlier releases."""
+    """Errors have the texts and statuses of 1.16.4, chosen where each is made; some came in earlier releases."""
     later_members: bool = _since(1, 16)
     """Answers have the members of 1.16.4, such as `PeerName` and the node metadata `consul-version`."""
     connect_by_default: bool = _since(1, 14)

@@ -73,6 +73,7 @@ class CheckSettings(Record):
     output_bytes_max: int = 4096
     shows_timing: bool = False
     """Whether the checks in a service's definition carry their interval and time-out, as in later versions."""
+    later_errors: bool = False
 
 
 class PreReloadState(Record):
@@ -273,7 +274,8 @@ class Registry:
 
     def _admit(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Refuse what may not run here."""
-        if problem := check_problem(check) or (expectation_problem if is_stored else new_expectation_problem)(check):
+        of_expectation = expectation_problem if is_stored else new_expectation_problem
+        if problem := check_problem(check, later=self._settings.later_errors) or of_expectation(check):
             raise ValueError(f"Invalid check: {problem}")
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")

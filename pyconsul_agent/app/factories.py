@@ -238,6 +238,7 @@ def make_registry(
             update_interval_s=options.check_update_interval,
             output_bytes_max=options.check_output_max_size,
             shows_timing=options.presented.service_check_timing,
+            later_errors=options.presented.later_errors,
         ),
         _check_tools(env, node, client, tls),
         log,

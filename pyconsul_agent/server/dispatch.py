@@ -81,7 +81,6 @@ class Dispatcher:
     `caught_up` is False while a server that has started still replays its log: stale reads go to the leader until then.
     `strip_local_token` prepares a request for another datacenter; `off` has services that are switched off, and
     what is said to those who call them. `admit_large` judges a caller before its large call is decoded.
-    With `later_errors`, other agents get errors in the words of Consul 1.16.4.
     """
 
     def __init__(
@@ -103,7 +102,6 @@ class Dispatcher:
         version: Callable[[str], int],
         caught_up: Callable[[], bool] = lambda: True,
         replies: EqualReplies | None = None,
-        later_errors: bool = False,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
@@ -124,7 +122,6 @@ class Dispatcher:
         self._version = version
         self._caught_up = caught_up
         self._replies = replies or EqualReplies()
-        self._later_errors = later_errors
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Answer a call of this very agent, without encoding it if it is answered here. Raises RPCError."""
@@ -157,15 +154,7 @@ class Dispatcher:
             return msgpack.encode(nothing)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from error
-        try:
-            outcome = await self._answer(endpoint, request, body)
-        except RPCError as error:
-            if self._later_errors:
-                from pyconsul_agent.wire.later_words import reworded
-
-                if (text := reworded(str(error))) != str(error):
-                    raise RPCError(text) from error
-            raise
+        outcome = await self._answer(endpoint, request, body)
         if isinstance(outcome, _Remote):
             return outcome.body
         return await paced(encode_in_steps(outcome)) if rows_in(outcome) > LARGE else msgpack.encode(outcome)

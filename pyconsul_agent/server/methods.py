@@ -97,7 +97,10 @@ def offered(
             now=now, uuid=env.uuid, ttl_min_s=config.session_ttl_min_s, introduce=introduce, prove=consistency.prove,
         ),
         Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate),
-        Internal(store, blocking, lambda name, payload: core.lan.user_event(name, payload)),
+        Internal(
+            store, blocking, lambda name, payload: core.lan.user_event(name, payload),
+            later_errors=config.presented.later_errors,
+        ),
         RecordedMetrics(core.meters.recorder),
         Keyrings(
             core.lan, core.wan, datacenter=own, datacenters=datacenters.names, elsewhere=forwarder.to_datacenter,

@@ -112,7 +112,7 @@ class ServerNode(ServerDelegate):
             datacenter=config.datacenter, primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._leaving, settled=lambda: core.raft.settled, version=core.store.version,
             caught_up=lambda: core.raft.has_caught_up, replies=core.pool.equal_replies,
-            later_errors=config.presented.later_errors, is_transferring=lambda: core.raft.is_transferring,
+            is_transferring=lambda: core.raft.is_transferring,
         )  # fmt: skip
         self._bootstrapper = Bootstrapper(
             core.raft, core.pool, log,

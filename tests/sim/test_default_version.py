@@ -6,7 +6,6 @@ import json
 import pytest
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.server.later_errors import reworded
 from pyconsul_agent.server.endpoints.operator import RaftOperator
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
 from pyconsul_agent.structs.methods import CATALOG_REGISTER, OPERATOR_RAFT_TRANSFER_LEADER, TXN_APPLY
@@ -122,9 +121,12 @@ def test_a_leader_that_lacks_our_rpc_is_asked_to_hand_over_by_grpc(monkeypatch, 
     run_example(scenario)
 
 
-def test_only_the_start_of_an_error_is_reworded():
-    assert reworded("Bad request: Missing token ID") == "Missing token AccessorID"
-    assert reworded('key "Bad request: x" is locked') == 'key "Bad request: x" is locked'
+def test_a_later_version_drops_the_prefix_of_a_bad_request_but_not_the_same_words_in_a_name():
+    async def scenario(run):
+        assert await send(run, "/v1/discovery-chain/", method="GET") == (400, "Missing chain name")
+        assert 'ID "Bad request: x"' in (await send(run, "/v1/agent/check/pass/Bad%20request:%20x"))[1]
+
+    with_agents(scenario, "1.16.4")
 
 
 @pytest.mark.parametrize(("version", "words"), [("1.10.11", "Connect proxy"), ("1.16.4", "connect-proxy")])

@@ -170,13 +170,14 @@ class AgentServices(Handlers):
         refuse_namespaces(request)
         body = decoded(request, ServiceDefinition)
         refuse_later_fields(body, self._defaults)
-        for fault in faults(body):
+        later = self._defaults.presented.later_errors
+        for fault in faults(body, later=later):
             if fault.about in FAULTS:
                 status, text = FAULTS[fault.about]
-                if fault.about == "proxy" and self._defaults.presented.later_errors:
+                if fault.about == "proxy" and later:
                     text = "Validation failed: {text}"
                 raise HTTPError(status, text.format(text=fault.text))
-        if self._defaults.presented.later_errors:
+        if later:
             _refuse_as_later(body)
         service, checks = service_of(body), checks_of(body)
         replace_checks = _flag(request, "replace-existing-checks")
@@ -196,7 +197,7 @@ class AgentServices(Handlers):
             require_service_write(rights, service.service)  # before a port is sought among the other services
             sidecar = self._registry.sidecar_of(service, token)
         except ValueError as error:
-            raise _refused(error) from None
+            raise _refused(error, self._defaults) from None
         sidecar_rights = rights
         if sidecar is not None and sidecar.token != token:
             sidecar_rights = (await self._tokens.resolve(sidecar.token)).authorizer
@@ -326,7 +327,7 @@ class AgentServices(Handlers):
 
     async def health_by_id(self, request: Request) -> Response:
         """The state of one local service, as status code and body."""
-        identity = name_in_path(request, "/v1/agent/health/service/id/", "Bad request: Missing serviceID", 500)
+        identity = name_in_path(request, "/v1/agent/health/service/id/", "Missing serviceID", 500, prefixed=True)
         service = self._registry.state.service(identity)
         if service is None:
             reason = f"ServiceId {identity} not found"
@@ -343,7 +344,7 @@ class AgentServices(Handlers):
 
     async def health_by_name(self, request: Request) -> Response:
         """The state of all local instances of a service; the worst is the status code."""
-        name = name_in_path(request, "/v1/agent/health/service/name/", "Bad request: Missing service Name", 500)
+        name = name_in_path(request, "/v1/agent/health/service/name/", "Missing service Name", 500, prefixed=True)
         allow(request.rights.service_read(name), "service:read", name)
         found = [
             self._health_of(service)
@@ -406,7 +407,7 @@ class AgentServices(Handlers):
         try:
             await self._durably(work)
         except ValueError as error:
-            raise _refused(error) from None
+            raise _refused(error, self._defaults) from None
 
 
 def _refuse_as_later(body: ServiceDefinition) -> None:
@@ -421,10 +422,10 @@ def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:
         raise HTTPError(400, "Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical")
 
 
-def _refused(error: ValueError) -> HTTPError:
+def _refused(error: ValueError, defaults: Defaults) -> HTTPError:
     """The answer to what the registry does not take."""
-    if isinstance(error, NoSidecarPort):
-        return HTTPError(500, f"Bad request: Invalid SidecarService: {error}")
+    if isinstance(error, NoSidecarPort) and not defaults.presented.later_errors:
+        return HTTPError(500, f"Invalid SidecarService: {error}", prefixed=True)
     text = str(error)
     return HTTPError(400 if text.startswith("Invalid check: ") else 500, text)
 

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.access import VALID
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.cache import Cache, Kind
-from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
+from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -43,7 +43,7 @@ class Authorization:
 
     async def authorize(self, request: Request) -> Response:
         """Whether the holder of an identity may connect to a service of this agent."""
-        body = decoded(request, ConnectAuthorizeRequest, BAD_BODY)
+        body = decoded(request, ConnectAuthorizeRequest, prefixed=True)
         if not body.target:
             raise bad_request("Target service must be specified")
         allow(request.rights.service_write(body.target), "service:write", body.target)

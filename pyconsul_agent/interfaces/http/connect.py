@@ -53,7 +53,7 @@ class Connect(ServerHandlers):
     async def chain(self, request: Request) -> Response:
         """The compiled discovery chain of a service, with overrides in the body of a POST."""
         fields = self._read_fields(request)
-        name = name_in_path(request, CHAIN, "Bad request: Missing chain name")
+        name = name_in_path(request, CHAIN, "Missing chain name", prefixed=True)
         asked = DiscoveryChainRequest(
             name=name,
             evaluate_in_datacenter=request.query.get("compile-dc"),
@@ -83,7 +83,7 @@ class Connect(ServerHandlers):
     async def federation_state(self, request: Request) -> Response:
         """The federation state of one datacenter."""
         fields: ReadFields = read_fields(request, self._defaults)
-        name = name_in_path(request, FEDERATION, "Bad request: Missing datacenter name")
+        name = name_in_path(request, FEDERATION, "Missing datacenter name", prefixed=True)
         asked = FederationStateQuery(target_datacenter=name, **fields)
         reply = await read(self._caller, FEDERATION_STATE_GET, asked)
         if reply.state is None:

@@ -9,7 +9,7 @@ from pyconsul_agent.acl.access import ANYONE, VALID
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.handlers import BAD_BODY, CachingHandlers, decoded
+from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decoded
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_of,
@@ -83,7 +83,7 @@ class CAEndpoints(CachingHandlers):
 
     async def set_configuration(self, request: Request) -> Response:
         """Replace the configuration of the CA; another key rotates the root."""
-        config = decoded(request, CAConfiguration, BAD_BODY)
+        config = decoded(request, CAConfiguration, prefixed=True)
         datacenter, token = datacenter_of(request, self._defaults), token_of(request, self._defaults)
         await self._caller.call(
             CONNECT_CA_CONFIGURATION_SET, CARequest(datacenter=datacenter, token=token, config=config)

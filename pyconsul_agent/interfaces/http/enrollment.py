@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import Disconnected
-from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
+from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
@@ -77,4 +77,4 @@ class EnrollmentEndpoints:
 
 
 def _body(request: Request) -> OperatorRequest:
-    return decoded(request, OperatorRequest, BAD_BODY)
+    return decoded(request, OperatorRequest, prefixed=True)

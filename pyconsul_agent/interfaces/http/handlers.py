@@ -22,7 +22,6 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 T = TypeVar("T")
 
 UNDECODED = "Request decode failed"
-BAD_BODY = f"Bad request: {UNDECODED}"
 
 
 class Handlers:
@@ -62,24 +61,24 @@ class CachingHandlers(ServerHandlers):
         self._cache = cache
 
 
-def name_in_path(request: Request, prefix: str, missing: str, status: int = 400) -> str:
+def name_in_path(request: Request, prefix: str, missing: str, status: int = 400, *, prefixed: bool = False) -> str:
     """The path behind `prefix`. Raises HTTPError with the text `missing` if that is empty."""
     if name := request.path.removeprefix(prefix):
         return name
-    raise HTTPError(status, missing)
+    raise HTTPError(status, missing, prefixed=prefixed)
 
 
-def decoded(request: Request, form: type[T], failed: str = UNDECODED) -> T:
+def decoded(request: Request, form: type[T], failed: str = UNDECODED, *, prefixed: bool = False) -> T:
     """The JSON body as a struct. Raises HTTPError 400, with `failed` before the reason."""
     try:
         return decode(form, parse(request.body))
     except ValueError as error:
-        raise HTTPError(400, f"{failed}: {error}") from None
+        raise HTTPError(400, f"{failed}: {error}", prefixed=prefixed) from None
 
 
-def parsed(read: Callable[[str], T], text: str, status: int, failed: str = "") -> T:
+def parsed(read: Callable[[str], T], text: str, status: int, failed: str = "", *, prefixed: bool = False) -> T:
     """A parameter's value. Raises HTTPError, with `failed` before the reason."""
     try:
         return read(text)
     except ValueError as error:
-        raise HTTPError(status, f"{failed}{error}") from None
+        raise HTTPError(status, f"{failed}{error}", prefixed=prefixed) from None

@@ -209,10 +209,11 @@ def _required(request: Request, name: str) -> str:
 
 def _pair(request: Request, defaults: Defaults) -> tuple[str, str]:
     """The names that `source` and `destination` give."""
-    source = _name_of("source", _required(request, "source"), partitions=defaults.presented.later_entry_answers)
-    return source, _name_of(
-        "destination", _required(request, "destination"), partitions=defaults.presented.later_entry_answers
-    )
+    text, partitions = _required(request, "source"), defaults.presented.later_entry_answers
+    if defaults.presented.later_errors and not partitions and text.count("/") == 2:
+        raise HTTPError(500, f"Invalid SourceNS {quote(text.split('/')[1])}: Namespaces is a Consul Enterprise feature")
+    source = _name_of("source", text, partitions=partitions)
+    return source, _name_of("destination", _required(request, "destination"), partitions=partitions)
 
 
 def _name_of(parameter: str, text: str, *, partitions: bool = False) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import RPCError, multi_error
-from pyconsul_agent.interfaces.http.handlers import BAD_BODY, decoded
+from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
@@ -59,7 +59,7 @@ class Keyring:
         return Response()
 
     async def _operate(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
-        key = "" if operation == "list" else decoded(request, _Body, BAD_BODY).key
+        key = "" if operation == "list" else decoded(request, _Body, prefixed=True).key
         asked = KeyringRequest(
             operation=operation,
             key=key,

@@ -103,8 +103,8 @@ class Operator(ServerHandlers):
 
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration, with `cas` only if it is unchanged."""
-        conditional, failed = "cas" in request.query, "Bad request: Error parsing cas value: "
-        index = parsed(parse_uint, request.query.get("cas"), 400, failed) if conditional else 0
+        conditional, failed = "cas" in request.query, "Error parsing cas value: "
+        index = parsed(parse_uint, request.query.get("cas"), 400, failed, prefixed=True) if conditional else 0
         try:
             config = decode(AutopilotConfig, parse(request.body))
             for name, value in (("MaxTrailingLogs", config.max_trailing_logs), ("MinQuorum", config.min_quorum)):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -19,7 +18,6 @@ from pyconsul_agent.interfaces.http.params import (
     refuse_later_fields,
     token_of,
 )
-from pyconsul_agent.interfaces.http.server.later_errors import reworded
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
@@ -29,7 +27,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import TXN_APPLY, TXN_READ
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
 from pyconsul_agent.structs.slices import mapped
-from pyconsul_agent.structs.txn import TxnCheckOp, TxnError, TxnKVOp, TxnNodeOp, TxnOp, TxnResult, TxnServiceOp
+from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnNodeOp, TxnOp, TxnResult, TxnServiceOp
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
 from pyconsul_agent.wire.go.gotypes import quote
@@ -91,7 +89,7 @@ class Transactions:
             refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
             asked = TxnRequest(datacenter=datacenter, ops=ops, token=token_of(request, self._defaults))
             reply = await self._caller.call(TXN_APPLY, asked)
-            shown = Ordered(Results=await self._results(reply), Errors=self._errors(reply.errors))
+            shown = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
             return self._answer(request, shown, {})
         fields = read_fields(request, self._defaults)
         read = await self._caller.call(TXN_READ, TxnReadRequest(ops=ops, **fields))
@@ -99,7 +97,7 @@ class Transactions:
             read = replace(read, index=0, known_leader=False)
         shown = Ordered(
             Results=await self._results(read),
-            Errors=self._errors(read.errors),
+            Errors=read.errors or None,
             Index=read.index,
             LastContact=read.last_contact,
             KnownLeader=read.known_leader,
@@ -114,11 +112,6 @@ class Transactions:
             "X-Consul-Lastcontact": str(read.last_contact // 1_000_000),
         }
         return self._answer(request, shown, headers)
-
-    def _errors(self, errors: tuple[TxnError, ...] | None) -> Sequence[TxnError] | None:
-        if errors and self._defaults.presented.later_errors:
-            return [replace(error, what=reworded(error.what)) for error in errors]
-        return errors or None
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Each result under the name of its kind; null when the transaction failed."""

@@ -128,20 +128,23 @@ def judge_check(
     allow_stored(authorizer, service.service, check.service_id)
 
 
-def judge_deregistration(store: Store, authorizer: Authorizer, request: DeregisterRequest) -> None:
+def judge_deregistration(
+    store: Store, authorizer: Authorizer, request: DeregisterRequest, *, later: bool = False
+) -> None:
     """Who may write the node may remove all that is on it; else the service counts."""
     if _writes_node(store, authorizer, request.node):
         return
+    word = " ID" if later else ""
     if request.service_id:
         row = store.tables.services.get(service_key(request.node, request.service_id))
         if row is None:
-            raise RPCError(f"Unknown service '{request.service_id}'")
+            raise RPCError(f"Unknown service{word} '{request.service_id}'")
         allow_stored(authorizer, row.service.service, request.service_id)
         return
     if not request.check_id:
         raise PermissionDenied(lacks="node:write", on=request.node)
     check = store.tables.checks.get(check_key(request.node, request.check_id))
     if check is None:
-        raise RPCError(f"Unknown check '{request.check_id}'")
+        raise RPCError(f"Unknown check{word} '{request.check_id}'")
     allow(bool(check.service_name), "node:write", request.node)
     allow_stored(authorizer, check.service_name)

@@ -64,16 +64,17 @@ def check_node(name: str, node_id: str) -> None:
             raise RPCError(f"Bad node ID: {problem}")
 
 
-def checked_service(service: NodeService) -> NodeService:
+def checked_service(service: NodeService, *, later: bool = False) -> NodeService:
     """The service with its ID and default port filled in. Raises RPCError."""
     if service.ports:
         if problem := ports_problem(service.ports, service.port):
             raise RPCError(problem)
         service = replace(service, port=default_port(service.ports))
-    if problem := service_problems(service):
+    if problem := service_problems(service, later=later):
         raise RPCError(problem)
     if service.id and not service.service:
-        raise RPCError("Must provide service name with ID")
+        when = "(Service.Service) when service ID is provided" if later else "with ID"
+        raise RPCError(f"Must provide service name {when}")
     if _is_any_address(service.address):
         raise RPCError("Invalid service address")
     return service if service.id else replace(service, id=service.service)
@@ -141,12 +142,12 @@ def check_type(check: HealthCheck) -> str:
     return "h2ping" if definition.h2ping and definition.interval > 0 else ""
 
 
-def checked_registration(request: RegisterRequest) -> RegisterRequest:
+def checked_registration(request: RegisterRequest, *, later: bool = False) -> RegisterRequest:
     """The request as it may go into the log. Raises RPCError."""
     check_node(request.node, request.id)
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
-    service = None if request.service is None else checked_service(request.service)
+    service = None if request.service is None else checked_service(request.service, later=later)
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
     done = tuple(checked_check(check if check.node else replace(check, node=request.node)) for check in checks)
     for check in done:
@@ -193,14 +194,15 @@ class Catalog(StoreFamily):
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
         """Write a node with what comes with it."""
         given = (*(request.checks or ()), *((request.check,) if request.check else ()))
-        request = checked_registration(as_presented(request, self._gate))
+        later = self._gate.presented.later_errors
+        request = checked_registration(as_presented(request, self._gate), later=later)
         if (meta := with_marks(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
             check_native_port(self._store, self._gate, request.node, request.service)
-        if who is not UNRESTRICTED or self._gate.presented.later_errors:
-            request = judge_registration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
-        if self._gate.presented.later_errors:
+        if who is not UNRESTRICTED or later:
+            request = judge_registration(self._store, who.authorizer, request, later=later)
+        if later:
             _check_spelling(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
@@ -213,7 +215,7 @@ class Catalog(StoreFamily):
         """Delete a service, a check or a node; what is not there is fine."""
         if not request.node:
             raise RPCError("Must provide node")
-        judge_deregistration(self._store, who.authorizer, request)
+        judge_deregistration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
         for check in blocking_checks(self._store, self._gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
             await propose(self._proposer, CommandType.DEREGISTER, first)

@@ -254,7 +254,9 @@ class Intentions(StoreFamily):
         if known is None:
             raise RPCError(f"Cannot modify non-existent intention: '{row.id}'")
         if row.destination_name != known.destination_name:
-            raise RPCError("Cannot modify DestinationNS or DestinationName for an intention once it exists.")
+            later = self._gate.presented.later_errors
+            fields = "Destination partition/namespace/name" if later else "DestinationNS or DestinationName"
+            raise RPCError(f"Cannot modify {fields} for an intention once it exists.")
         # The state keeps the time of creation that it has.
         now = self._now()
         row = _checked(replace(row, created_at=now, updated_at=now))

@@ -148,7 +148,8 @@ class Txn:
             txn.abort()
 
     def _checked(self, ops: Sequence[TxnOp], who: ResolvedToken, *, read: bool = False) -> _Checked:
-        judge = None if who is UNRESTRICTED else TxnJudge(self._store, who.authorizer)
+        later = self._gate.presented.later_errors
+        judge = None if who is UNRESTRICTED else TxnJudge(self._store, who.authorizer, later=later)
         done, places, errors = [], [], []
         for place, op in enumerate(ops):
             try:
@@ -160,16 +161,11 @@ class Txn:
                 self._refuse_delayed(op)
             except RPCError as error:
                 shown = explained(error, who) if self._gate.presented.names_permissions else error
-                errors.append(TxnError(op_index=place, what=bounded(self._worded(str(shown)))))
+                errors.append(TxnError(op_index=place, what=bounded(str(shown))))
             else:
                 done.append(op)
                 places.append(place)
         return _Checked(done, places, tuple(errors))
-
-    def _worded(self, text: str) -> str:
-        from pyconsul_agent.wire.later_words import reworded
-
-        return reworded(text) if self._gate.presented.later_errors else text
 
     def _refuse_delayed(self, op: TxnOp) -> None:
         if op.kv is None or op.kv.verb != "lock":
@@ -202,7 +198,7 @@ class Txn:
         elif op.node is not None and not read and op.node.node.id and node_id_problem(op.node.node.id):
             raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":
-            service = checked_service(op.service.service)
+            service = checked_service(op.service.service, later=self._gate.presented.later_errors)
             if op.service.verb not in DELETES:
                 check_native_port(self._store, self._gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)

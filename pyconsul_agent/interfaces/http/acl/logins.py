@@ -22,7 +22,7 @@ class Logins(ServerHandlers):
 
     async def login(self, request: Request) -> Response:
         """Exchange a credential of somebody else for a token."""
-        given = decoded(request, ACLLoginParams, "Bad request: Failed to decode request body")
+        given = decoded(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
         # No secret goes along: whoever logs in has none, or it counts for nothing.
         asked = ACLLoginRequest(datacenter=datacenter_of(request, self._defaults), auth=given)
         token = await self._caller.call(methods.LOGIN, asked)

@@ -6,7 +6,8 @@ from pyconsul_agent.acl.access import VALID, answer, needs
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.collections import READ
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.acl.tokens import accessor_in_path
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import datacenter_of, meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import TEXT, HTTPError, Request, Response, bad_request
@@ -48,7 +49,7 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def translate_token(self, request: Request) -> Response:
         """The rules of a token of before 1.4 in today's words."""
-        accessor = name_in_path(request, f"{TRANSLATE}/", "Bad request: Missing token ID")
+        accessor = accessor_in_path(request, f"{TRANSLATE}/", self._defaults)
         asked = ACLTokenGetRequest(token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults))
         reply = await read(self._caller, methods.TOKEN_READ, asked)
         headers = meta_headers(reply)

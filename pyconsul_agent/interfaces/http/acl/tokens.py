@@ -6,7 +6,7 @@ from pyconsul_agent.errors import BootstrapOver, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
 from pyconsul_agent.interfaces.http.acl.collections import BOTH, READ, WRITE, deleting
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, token_of
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
@@ -83,7 +83,7 @@ class Tokens(ServerHandlers):
 
     async def get(self, request: Request) -> Response:
         """One token by its accessor; with `expanded` also the rules that count for it."""
-        return await self._read(request, _accessor(request), BY_ACCESSOR)
+        return await self._read(request, accessor_in_path(request, ONE, self._defaults), BY_ACCESSOR)
 
     async def _read(self, request: Request, key: str, kind: str) -> Response:
         asked = ACLTokenGetRequest(
@@ -121,7 +121,7 @@ class Tokens(ServerHandlers):
         """Remove a token."""
         asked = ACLTokenDeleteRequest(
             datacenter=self._defaults.datacenter,
-            token_id=_accessor(request),
+            token_id=accessor_in_path(request, ONE, self._defaults),
             token=token_of(request, self._defaults),
         )
         with deleting("token"):
@@ -162,5 +162,7 @@ def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
     )
 
 
-def _accessor(request: Request) -> str:
-    return name_in_path(request, ONE, "Bad request: Missing token ID")
+def accessor_in_path(request: Request, prefix: str, defaults: Defaults) -> str:
+    """The token's accessor behind `prefix`. Raises HTTPError."""
+    missing = "Missing token AccessorID" if defaults.presented.later_errors else "Missing token ID"
+    return name_in_path(request, prefix, missing, prefixed=True)

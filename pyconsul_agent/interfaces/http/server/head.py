@@ -185,11 +185,12 @@ def taken_whole(target: Target | Response, length: int) -> bool:
     return limit is not None and length <= limit
 
 
-def body_too_large(size: int, limit: int, setting: str) -> Response:
+def body_too_large(size: int, limit: int, setting: str, *, later: bool = False) -> Response:
     """The answer to a body over the limit that `setting` sets."""
+    page = "config/config-files" if later else "options.html"
     response = text_response(
         f"Request body({size} bytes) too large, max size: {limit} bytes. "
-        f"See https://www.consul.io/docs/agent/options.html#{setting}.",
+        f"See https://www.consul.io/docs/agent/{page}#{setting}.",
         status=413,
     )
     response.close = True

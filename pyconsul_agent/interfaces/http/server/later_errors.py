@@ -1,4 +1,4 @@
-"""Errors in the words of Consul 1.16.4, and parameters of later versions that cannot be obeyed."""
+"""Refuses the parameters of later versions that cannot be obeyed."""
 
 from __future__ import annotations
 
@@ -15,13 +15,6 @@ INSTANCES = (
     "/v1/health/ingress/",
 )
 """Routes that answer `?peer=` with no instances."""
-
-
-def reworded(text: str) -> str:
-    """The text of an error as 1.16.4 has it."""
-    from pyconsul_agent.wire import later_words
-
-    return later_words.reworded(text)
 
 
 def refused_parameter(path: str, query: Query, presented: Presented) -> str:

@@ -175,22 +175,26 @@ class Response(MutableRecord):
 
 
 class HTTPError(Exception):
-    """Ends a handler with this status and text."""
+    """Ends a handler with this status and text. `prefixed`: 1.10.11 puts `Bad request: ` before the text."""
 
-    def __init__(self, status: int, text: str, *, headers: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, status: int, text: str, *, headers: dict[str, str] | None = None, prefixed: bool = False
+    ) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
         self.headers = headers or {}
+        self.prefixed = prefixed
 
-    def response(self) -> Response:
-        """The answer that it stands for."""
-        return text_response(self.text, status=self.status, headers=self.headers)
+    def response(self, *, later: bool) -> Response:
+        """The answer that it stands for. `later` versions have no prefix."""
+        text = f"Bad request: {self.text}" if self.prefixed and not later else self.text
+        return text_response(text, status=self.status, headers=self.headers)
 
 
 def bad_request(text: str) -> HTTPError:
-    """A 400 whose text begins with `Bad request: `."""
-    return HTTPError(400, f"Bad request: {text}")
+    """A 400 whose text begins with `Bad request: ` in 1.10.11."""
+    return HTTPError(400, text, prefixed=True)
 
 
 def text_response(text: str, *, status: int = 200, headers: dict[str, str] | None = None) -> Response:

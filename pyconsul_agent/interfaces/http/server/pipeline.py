@@ -29,7 +29,7 @@ from pyconsul_agent.errors import (
     TooManyCalls,
 )
 from pyconsul_agent.interfaces.http.server.gate import Gate
-from pyconsul_agent.interfaces.http.server.later_errors import refused_parameter, reworded
+from pyconsul_agent.interfaces.http.server.later_errors import refused_parameter
 from pyconsul_agent.interfaces.http.server.message import (
     TEXT,
     BadQuery,
@@ -107,6 +107,7 @@ class Pipeline:
         self.now = now
         self._table = table
         self._rules = rules
+        self.later_errors = rules.presented.later_errors
         self._log = log
         self._fallback = fallback
         self._write_networks = [ipaddress.ip_network(text, strict=False) for text in rules.allow_write_from]
@@ -229,9 +230,6 @@ class Pipeline:
     def with_common_headers(self, response: Response) -> Response:
         """A response of a route with the headers that all of them carry."""
         response.headers = {**self._v1, **response.headers}
-        if response.status >= 400 and self._rules.presented.later_errors and response.content_type == TEXT:
-            text = reworded(response.body.decode("utf-8", "surrogateescape"))
-            response.body = text.encode("utf-8", "surrogateescape")
         return response
 
     async def answer(self, target: Target, request: Request) -> Response:
@@ -301,7 +299,7 @@ class Pipeline:
     def failed(self, request: Request, error: Exception) -> Response:
         """The answer to a request whose handler raised."""
         if isinstance(error, HTTPError):
-            return error.response()
+            return error.response(later=self.later_errors)
         if isinstance(error, ConsulError):
             return text_response(str(error), status=status_of(error), headers=dict(getattr(error, "headers", {})))
         self._log.error(

@@ -278,9 +278,8 @@ class RequestReader:
         if isinstance(target, Response) or target.route is None:
             return target if isinstance(target, Response) else Response(404, close=True)
         refusal = self._pipeline.refuse(target, head.method, self._client)
-        return refusal or self._pipeline.with_common_headers(
-            body_too_large(size, head.body_limit, target.route.body_setting)
-        )
+        response = body_too_large(size, head.body_limit, target.route.body_setting, later=self._pipeline.later_errors)
+        return refusal or self._pipeline.with_common_headers(response)
 
     def on_message_complete(self) -> None:
         if self._upgrading:
