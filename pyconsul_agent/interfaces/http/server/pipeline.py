@@ -29,7 +29,7 @@ from pyconsul_agent.errors import (
     TooManyCalls,
 )
 from pyconsul_agent.interfaces.http.server.gate import Gate
-from pyconsul_agent.interfaces.http.server.later_errors import refused_parameter
+from pyconsul_agent.interfaces.http.server.later_parameters import refused_parameter
 from pyconsul_agent.interfaces.http.server.message import (
     TEXT,
     BadQuery,
