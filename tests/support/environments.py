@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -16,7 +17,7 @@ VERSIONS = ("3.14", "3.13", "3.12")
 HIDDEN = (Path.home() / ".pyenv" / "versions", Path("/opt/python"))
 """Where interpreters lie that are not in PATH."""
 STAMP = "pyconsul-stamp"
-"""The file in an environment that says what it was made of."""
+"""The file in an environment that says what it was made of, and then lists its files."""
 
 
 class NoEnvironment(Exception):
@@ -31,22 +32,46 @@ def environment(
     A link to another checkout's environment is used as it is: others work with it. Raises NoEnvironment.
     """
     made, done = folder / "bin" / "python", folder / stamp
-    if folder.is_symlink() and made.exists():
+    if folder.is_symlink():
+        if not made.exists():
+            raise NoEnvironment(f"{folder} is a link to no virtual environment; remove it")
         return str(made)
     wanted = fingerprint(python, lock)
-    if made.exists() and done.exists() and done.read_text() == wanted:
+    if _is_complete(done, wanted):
         return str(made)
     if not quiet:
         print(f"making {folder} from {lock.name}", flush=True)
-    if folder.exists() and not (folder / "pyvenv.cfg").exists():
-        raise NoEnvironment(f"{folder} exists but is no virtual environment")
-    _make(python, folder)
-    _run([str(made), "-m", "pip", "install", *PIP, "-r", str(lock)])
-    done.write_text(wanted)
+    try:
+        with folder.with_name(f"{folder.name}.lock").open("w") as turn:
+            fcntl.flock(turn, fcntl.LOCK_EX)  # another run may be making it
+            if not _is_complete(done, wanted):
+                if folder.exists() and not ((folder / "pyvenv.cfg").exists() or done.exists()):
+                    raise NoEnvironment(f"{folder} exists but is no virtual environment; remove it")
+                done.unlink(missing_ok=True)
+                _make(python, folder)
+                _run([str(made), "-m", "pip", "install", *PIP, "-r", str(lock)])
+                files = [path for path in folder.rglob("*") if "__pycache__" not in path.parts]
+                done.write_text("\n".join([wanted, *(str(path.relative_to(folder)) for path in files)]))
+    except OSError as error:
+        raise NoEnvironment(f"cannot make {folder}: {error}") from error
     return str(made)
 
 
-PIP = ("-q", "--disable-pip-version-check", "--retries", "10", "--require-hashes")
+RETRIES = "10" if os.environ.get("CI") == "true" else "4"
+"""The pauses of pip double: ten take four minutes, which a person without a network should not wait for."""
+PIP = ("-q", "--disable-pip-version-check", "--retries", RETRIES, "--require-hashes")
+
+
+def _is_complete(stamp: Path, wanted: str) -> bool:
+    """Whether the environment of this stamp was made of `wanted`, and has lost no file since."""
+    if not (stamp.exists() and (stamp.parent / "bin" / "python").exists()):
+        return False
+    made_of, *files = stamp.read_text().split("\n")
+    return made_of == wanted and all(os.path.exists(f"{stamp.parent}/{file}") for file in files)
+
+
+def _has_venv(python: str) -> bool:
+    return subprocess.run([python, "-c", "import venv, ensurepip"], capture_output=True).returncode == 0
 
 
 def newest() -> str:
@@ -57,7 +82,7 @@ def newest() -> str:
         places = [shutil.which(f"python{version}") or ""]
         places += [str(path) for folder in HIDDEN for path in sorted(folder.glob(f"{version}*/bin/python{version}"))]
         for place in places:
-            if place and subprocess.run([place, "-c", "import venv, ensurepip"], capture_output=True).returncode == 0:
+            if place and _has_venv(place):
                 return place
     return ""
 
@@ -74,6 +99,8 @@ def _make(python: str, folder: Path) -> None:
     try:
         _run(command)
     except NoEnvironment:
+        if _has_venv(python):
+            raise
         if os.geteuid() != 0 or not shutil.which("apt-get"):
             raise NoEnvironment("this Python has no venv module (Debian: python3-venv)") from None
         print("this Python has no venv; installing python3-venv", flush=True)
