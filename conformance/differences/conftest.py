@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator
 
@@ -14,9 +13,8 @@ from conformance.differences.families import FAMILIES
 from conformance.differences.pair import LAYOUTS, LEADERS, Pair, Setup
 from tests.support.addresses import claimed_net, own
 from tests.support.processes import OURS
-
-FIRST_FRESH = "DIFFERENCES_FIRST_SEED"
-"""Carries the draw to the workers of pytest-xdist, which must all collect the same tests."""
+from tests.support.programs import Missing
+from tests.support.tiers import FIRST_FRESH
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -31,9 +29,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--findings", default="build/differences", help="the folder for the sequences of findings")
 
 
+@pytest.hookimpl(trylast=True)  # after the fresh seeds are drawn
 def pytest_configure(config: pytest.Config) -> None:
-    """Draw the fresh seeds, and refuse options that name nothing."""
-    os.environ.setdefault(FIRST_FRESH, str(secrets.randbelow(10**9)))
+    """Refuse options that name nothing."""
     for option, known in (("layouts", LAYOUTS), ("families", FAMILIES)):
         if unknown := set(config.getoption(option).split(",")) - set(known):
             raise pytest.UsageError(f"--{option}: no {', '.join(sorted(unknown))}; there are {', '.join(known)}")
@@ -87,7 +85,7 @@ def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
     """The agents for a layout, with or without ACLs. They run until others are asked for."""
     version = pytestconfig.getoption("beside")
     if not (binary := os.environ.get(BINARIES[version])):
-        pytest.skip(f"${BINARIES[version]} names no binary of Consul {version}")
+        raise Missing(f"${BINARIES[version]} names no binary of Consul {version}")
     real = Program((binary,), version)
     ours = real if pytestconfig.getoption("control") else Program(OURS, version)
     with claimed_net(own("127.0.77")) as net:

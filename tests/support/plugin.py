@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import shutil
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -34,8 +35,13 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
 
 
 def pytest_configure() -> None:
-    """Draw the fresh seeds before there are workers, and keep the caller's own cluster away from the tests."""
-    os.environ.setdefault(FIRST_FRESH, str(secrets.randbelow(10**9)))
+    """Draw the fresh seeds before there are workers, check the variables, and keep the caller's cluster away."""
+    if not (seed := os.environ.setdefault(FIRST_FRESH, str(secrets.randbelow(10**9)))).isdecimal():
+        raise pytest.UsageError(f"${FIRST_FRESH} is a number, not {seed!r}")
+    for name in filter(os.environ.get, ("CONSUL", *programs.CONSULS.values())):
+        if not (found := shutil.which(os.environ[name])):
+            raise pytest.UsageError(f"${name} names no program: {os.environ[name]}")
+        os.environ[name] = os.path.abspath(found)  # agents run in folders of their own
     for name in [name for name in os.environ if name.startswith("CONSUL_") and name not in programs.CONSULS.values()]:
         del os.environ[name]
 
@@ -45,6 +51,24 @@ class Scheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         return found[0] if (found := TOGETHER.search(nodeid)) else nodeid
+
+    def remove_node(self, node: Any) -> str | None:
+        """The test that a worker died in. Only the tests after it go to others: xdist would repeat it, or hang."""
+        left = [test for unit in self.assigned_work.pop(node).values() for test, done in unit.items() if not done]
+        if not left:
+            return None
+        for test in left[1:]:
+            self.workqueue.setdefault(self._split_scope(test), {})[test] = False
+        for other in self.nodes:
+            self._reschedule(other)
+        return left[0]
+
+    def _reschedule(self, node: Any) -> None:
+        """A worker begins a test only when it knows the next one, so one that replaces a dead worker needs two."""
+        if node in self.registered_collections:
+            super()._reschedule(node)
+            if self._pending_of(self.assigned_work[node]) == 1:
+                super()._reschedule(node)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
