@@ -61,10 +61,12 @@ def short_collections():
 
 
 @pytest.fixture(autouse=True)
-def leaves_nothing_behind():
+def leaves_nothing_behind(request):
     threads = lasting_threads()
     descriptors = open_descriptors()
     yield
+    if request.session.exitstatus == pytest.ExitCode.INTERRUPTED:  # the test had no chance to clean up
+        return
     new_threads = lasting_threads() - threads
     new_descriptors = open_descriptors().items() - descriptors.items()
     if new_descriptors:  # perhaps only waiting for the collector; anything else is a leak
