@@ -1,4 +1,4 @@
-"""Versions: our own, the Consul that we claim to be on the wire, and the protocol versions that we speak."""
+"""Version numbers, the differences between releases of Consul, and the gate for features that a server lacks."""
 
 from __future__ import annotations
 

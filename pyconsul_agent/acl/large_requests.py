@@ -1,4 +1,4 @@
-"""Request size limits by ACL permission.
+"""Decides by a token's permissions whether a large HTTP body or RPC is decoded at all.
 
 The names that a request is judged by are inside it, and decoding many small objects takes seconds. So a large request
 is decoded only for a token that holds, on any name at all, one of the permissions that its method or route asks for.

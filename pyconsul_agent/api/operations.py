@@ -1,4 +1,4 @@
-"""One definition of an operation for async and blocking callers, in the types and at run time.
+"""Decorators that turn one definition of a client's method into its typed async and blocking forms.
 
 An operation is a method that returns a `Call[T]`. In a group `KV[Awaited]` it is an `async def` that returns T; in
 `KV[Blocking]` it returns T itself. A `watching` method is an async generator of T, or a generator. Both forms are

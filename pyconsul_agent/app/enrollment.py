@@ -1,4 +1,4 @@
-"""Applies an enrolled agent's credentials to TLS, gossip and its ACL tokens, and keeps them current."""
+"""Wires enrollment into an agent: its credentials for TLS, gossip and ACLs, and a server's admission and backups."""
 
 from __future__ import annotations
 

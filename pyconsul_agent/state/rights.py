@@ -1,4 +1,4 @@
-"""Collects the ACL rows behind a token's rights, for reads whose answers change with the rights of their caller."""
+"""Finds the token, roles and policies that a blocking query must watch to notice a change of its caller's rights."""
 
 from __future__ import annotations
 

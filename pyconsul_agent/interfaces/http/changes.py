@@ -1,4 +1,4 @@
-"""`/v1/changes`: the journal of changes, as pages or as an event stream. Ours."""
+"""`/v1/changes`, our own routes: read the journal as pages or a stream, roll keys back, and erase past values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The enrollment RPCs without a certificate (first byte 7): a greeting for anybody, credentials for a proven key."""
+"""Serves the enrollment RPCs that need no certificate: names the CA to trust, and issues a machine's credentials."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`GET /v1/kv/KEY` as a plain read (`agent.read_shortcuts`): from the request's bytes to those of the answer.
+"""The shortcut for `GET /v1/kv/KEY` (`agent.read_shortcuts`): answers from the request's bytes, without the handler.
 
 Programs read more keys than could be cached, but in few *forms*: what follows the key (parameters and headers). For
 each form the real handler is run on a sample; that gives the call and the heads of the answers as templates, and shows

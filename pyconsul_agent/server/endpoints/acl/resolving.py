@@ -1,4 +1,4 @@
-"""The ACL RPCs with which other agents resolve tokens: their callers' policies and roles, and bare decisions."""
+"""The RPCs by which other agents fetch a token's policies and roles, or ask whether it allows an access."""
 
 from __future__ import annotations
 
