@@ -76,6 +76,8 @@ def cluster_and_endpoints(
 
 
 def _endpoints(external: ExternalService, subset: str, report: Callable[[str], None]) -> list[Document]:
+    if not subset and external.resolver.default_subset in external.instances:
+        subset = external.resolver.default_subset
     rule = (external.resolver.subsets or {}).get(subset)
     only_passing = rule is not None and rule.only_passing
     return list(clusters.lb_endpoints(external.instances[subset], report, only_passing=only_passing, by_name=True))
