@@ -1,9 +1,10 @@
 """What programs ask of a production cluster: `scripts/bench workload [OPTIONS] [CASE...]`.
 
 Of each make three servers and a client agent run, with ACLs that deny by default, verified TLS between them and a
-gossip key. All requests go to the client agent, which is made to ask the leader, with an application's token. `watch-*`
-is 1000 blocked reads, counted from the change until the last has the first bytes of its answer. The goal is 1.5 times
-Consul's rate. With `--enrolled`, ours is founded by `-init` and compared with ours as it is set up by hand too.
+gossip key. All requests go to the client agent, with an application's token. It is made to ask the leader, or with
+`--via follower` a follower. `*-alone` has one connection, and the others have 32. `watch-*` is 1000 blocked reads,
+counted from the change until the last has the first bytes of its answer. The goal is 1.5 times Consul's rate.
+With `--enrolled`, ours is founded by `-init` and compared with ours as it is set up by hand too.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from scripts.benches.frame import (
     wrk,
 )
 from scripts.benches.rounds import alternate, conclude
-from scripts.benches.ways import CLIENT, Datacenter
+from scripts.benches.ways import CLIENT, RELAYED, Datacenter
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.processes import HTTP_PORT
 
@@ -109,12 +110,14 @@ class Site:
         ask(self.client, "PUT /v1/catalog/register", row)
 
 
-def http(method: str, path: str, body: str, site: Site, seconds: float, *, closes: bool = False) -> Load:
+def http(
+    method: str, path: str, body: str, site: Site, seconds: float, *, closes: bool = False, alone: bool = False
+) -> Load:
     """`path` and `body` are Lua, in which `n` counts, `run` differs between runs, and `session` is the site's."""
     headers = f'["X-Consul-Token"]="{site.token}"' + (', ["Connection"]="close"' if closes else "")
     script = f'n = 0; run = "{time.monotonic_ns()}"; session = "{site.session}"\n'
     script += f'function request() n = n + 1; return wrk.format("{method}", {path}, {{{headers}}}, {body}) end\n'
-    return wrk(site.agents, "/", seconds, script=script)
+    return wrk(site.agents, "/", seconds, connections=1 if alone else 32, script=script)
 
 
 def dns(mode: str, site: Site, seconds: float) -> Load:
@@ -162,6 +165,8 @@ CASES: dict[str, Callable[[Site, float], Load]] = {
     "health-filter": get('"/v1/health/service/web?stale&filter=Service.Meta.v%3D%3D1"'),
     "agent-services": get('"/v1/agent/services"'),
     "put": put('"/v1/kv/app/w/" .. n % 2000', '"value " .. n'),
+    "key-alone": get(KEY, alone=True),
+    "put-alone": partial(http, "PUT", '"/v1/kv/app/w/" .. n % 2000', '"value " .. n', alone=True),
     "put-lock": put('"/v1/kv/app/l/" .. n % 2000 .. "?acquire=" .. session', '"value " .. n'),
     "transaction": put(
         '"/v1/txn"',
@@ -188,6 +193,7 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=5, seconds=2)
     options.add_argument("cases", nargs="*", metavar="CASE")
     options.add_argument("--enrolled", action="store_true", help="ours is an enrolled cluster")
+    options.add_argument("--via", choices=("leader", "follower"), default="leader", help="whom the client agent asks")
     chosen = options.parse_args(arguments)
     if unknown := [case for case in chosen.cases if case not in CASES]:
         options.error(f"no case {', '.join(unknown)}; there are {', '.join(CASES)}")
@@ -205,7 +211,7 @@ def main(arguments: list[str]) -> int:
 
         def measure(name: str, label: str, seconds: float) -> Load:
             site = sites[label]
-            site.datacenter.entry(CLIENT)  # through a follower a request costs a third more
+            site.datacenter.entry(CLIENT if chosen.via == "leader" else RELAYED)
             return CASES[name](site, seconds)
 
         names = chosen.cases or CASES
