@@ -41,8 +41,9 @@ class OwnTokens:
         self._configured = dict(configured or {})
         self._given = dict(given or {})
         self._provided: dict[str, str] = {}
-        self.generated_recovery = ""
-        """That of `recovery.token`, good beside the configured one."""
+        self._generated_recovery = ""
+        self._recoveries = self._encoded_recoveries()
+        """Every request is compared with them."""
         self._watchers: list[Callable[[], None]] = []
         self.default = self._secret("default")
         """For requests without a secret; an attribute, since each of them reads it."""
@@ -65,10 +66,19 @@ class OwnTokens:
 
     def is_recovery(self, secret: str) -> bool:
         """Whether a secret is one of the two that this agent alone knows."""
-        for known in (self.recovery, self.generated_recovery):
-            if known and compare_digest(_raw(secret), _raw(known)):
+        given = secret.encode("utf-8", "surrogateescape")
+        for known in self._recoveries:  # noqa: SIM110  # `any` with a generator takes twice as long
+            if compare_digest(given, known):
                 return True
         return False
+
+    def add_recovery(self, secret: str) -> None:
+        """Accept the secret of `recovery.token` beside the configured one."""
+        self._generated_recovery = secret
+        self._recoveries = self._encoded_recoveries()
+
+    def _encoded_recoveries(self) -> list[bytes]:
+        return [each.encode("utf-8", "surrogateescape") for each in (self.recovery, self._generated_recovery) if each]
 
     def for_servers(self) -> dict[str, str]:
         """Those that are set and that servers must know, by their keys below `acl.tokens`."""
@@ -120,11 +130,7 @@ class OwnTokens:
     def _change(self, change: Callable[[], None]) -> None:
         before = [self._secret(kind) for kind in KINDS]
         change()
-        self.default = self._secret("default")
+        self.default, self._recoveries = self._secret("default"), self._encoded_recoveries()
         if before != [self._secret(kind) for kind in KINDS]:
             for changed in self._watchers:
                 changed()
-
-
-def _raw(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")

@@ -164,7 +164,7 @@ def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
     tokens = OwnTokens(own_secrets(options), kept_tokens(env.files, options.data_dir) if keeps else {})
     if options.acl.enabled and options.data_dir:
         try:
-            tokens.generated_recovery = recovery_token(env.files, options.data_dir, env.uuid)
+            tokens.add_recovery(recovery_token(env.files, options.data_dir, env.uuid))
         except OSError as error:
             log.warn("there is no recovery.token: troubleshoot needs another token", error=str(error))
     return tokens
