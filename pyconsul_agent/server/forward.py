@@ -64,13 +64,11 @@ class Forwarder:
     def leader_is(self, address: str) -> None:
         """Raft names a leader. If the one before it is silent, the calls that wait there fail.
 
-        compat: in Consul they wait until gossip gives that server up, and their HTTP connections count meanwhile.
+        compat: in Consul they wait until a keepalive fails, and their HTTP connections count meanwhile.
         """
-        if address in ("", self._last_leader):
-            return
-        replaced, self._last_leader = self._servers.server_at(self._last_leader), address
-        if replaced is not None:
-            self._pool.abort_if_silent(replaced)
+        if address not in ("", self._last_leader):
+            self._pool.abort_if_silent(self._last_leader)  # by address: gossip may have given it up already
+            self._last_leader = address
 
     async def to_leader(self, name: str, body: bytes) -> bytes:
         """Raises NoLeader or LeaderNotTracked when nothing was sent, else RPCError with the prefix of one hop."""

@@ -176,8 +176,9 @@ def test_t_stale_leader_pause():
     run_example(scenario, seed=24)
 
 
-def test_calls_that_wait_at_a_silent_leader_end_soon_after_it_is_replaced():
-    """Else their connections fill a caller's `http_max_conns_per_client` until gossip gives the leader up."""
+@pytest.mark.parametrize("multiplier", [1, 10], ids=["before gossip gives it up", "afterwards"])
+def test_calls_that_wait_at_a_silent_leader_end_soon_after_it_is_replaced(multiplier):
+    """Else their connections fill a caller's `http_max_conns_per_client` until a keepalive fails."""
 
     async def scenario(run):
         old, via = await run.cluster.ready(), run.follower().name
@@ -186,13 +187,14 @@ def test_calls_that_wait_at_a_silent_leader_end_soon_after_it_is_replaced():
         writes = [asyncio.ensure_future(run.ask(via, "PUT", f"/v1/kv/{n}", b"x", timeout_s=40)) for n in range(50)]
         read = asyncio.ensure_future(run.ask(via, "GET", "/v1/kv/key?raw", timeout_s=40))
         await another_leader(run, old)
+        assert (run.nodes[via].statuses()[old.name] == "alive") == (multiplier == 1)
         await asyncio.wait([read, *writes], timeout=1.6)
         assert {write.result().status for write in writes} == {500}  # nobody knows whether they were done
         assert read.result().body == b"before"
         old.process.resume()
         await run.alive(within_s=90)
 
-    run_example(scenario, seed=24)
+    run_example(scenario, seed=24, performance={"raft_multiplier": multiplier})
 
 
 def test_t_client_retry_twice():

@@ -16,6 +16,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, Disconnected, NetError, RPCError
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.decoded_replies import EQUAL_BYTES_MIN, DecodedReplies, EqualReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
@@ -161,11 +162,11 @@ class RPCPool:
         if session is not None:
             session.connection.end()
 
-    def abort_if_silent(self, server: ServerAddress) -> None:
-        """Fail the calls that wait at `server`, unless it answers a ping within `SILENT_AFTER_S`."""
-        session = self._sessions.get(server)
-        if session is not None and session.in_flight and not self._closed:
-            self._tasks.start(self._ping_or_abort(server, session), f"ping {server}")
+    def abort_if_silent(self, address: str) -> None:
+        """Fail the calls that wait at `ip:port`, unless that server answers a ping within `SILENT_AFTER_S`."""
+        for server, session in self._sessions.items():
+            if endpoint(server.host, server.port) == address and session.in_flight and not self._closed:
+                self._tasks.start(self._ping_or_abort(server, session), f"ping {server}")
 
     def forget_other_addresses(self, server: ServerAddress) -> None:
         """Drop sessions to where `server` was before it moved."""
