@@ -318,7 +318,7 @@ def differences_of(seed):
     return simulate(partial(differences, seed))
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in SLOW_SEEDS)])
+@pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in SLOW_SEEDS)])
 def test_hidden_rows_change_no_answer_but_the_documented_ones(seed):
     allowed = set().union(*EXCEPTIONS.values())
     assert {where: example for where, example in differences_of(seed).items() if where not in allowed} == {}

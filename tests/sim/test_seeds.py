@@ -13,25 +13,25 @@ from tests.support.tiers import fresh, seeds
 from tests.support.watching import paths
 from tests.support.watching.run import outcome
 
-HEAVY = pytest.mark.heavy
+HEAVY, LONG = pytest.mark.heavy, pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", [1, 2, *seeds(range(3, 8), HEAVY, long=300)])
+@pytest.mark.parametrize("seed", [1, 2, *seeds([3], HEAVY, long=0), *seeds(range(4, 8), LONG, long=300)])
 def test_the_example_cluster_keeps_its_invariants(seed):
     assert simulate.main(["--quiet", f"--seed={seed}"]) == 0
 
 
-@pytest.mark.parametrize("seed", seeds([1, 2], HEAVY, long=100))
+@pytest.mark.parametrize("seed", [*seeds([1], HEAVY, long=0), *seeds([2], LONG, long=100)])
 def test_so_it_does_over_tls(seed):
     assert simulate.main(["--quiet", "--tls", f"--seed={seed}"]) == 0
 
 
-@pytest.mark.parametrize("seed", seeds([634631994, 634632013], pytest.mark.long, long=300))
+@pytest.mark.parametrize("seed", seeds([634631994, 634632013], LONG, long=300))
 def test_readers_of_the_journal_get_every_change_once(seed):
     assert journal_run.run_seed(seed).total()
 
 
-@pytest.mark.parametrize("seed", seeds(range(2, 8), HEAVY, long=150))
+@pytest.mark.parametrize("seed", [*seeds([2], HEAVY, long=0), *seeds(range(3, 8), LONG, long=150)])
 def test_no_watcher_sleeps_through_a_change(seed):
     failure, changes = outcome(seed)
     assert not failure
