@@ -270,6 +270,7 @@ class Cluster(Setup):
 
     def _before_kv(self, name: str, argv: list[str]) -> None:
         if argv[2] in ("get", "export") and "imp" not in argv[-1]:
+            self.ask("DELETE", "/v1/kv/app/b64")  # a run that we refuse on purpose had emptied it
             self.put_keys(KEYS)
         if name in ("kv-get-imported", "kv-delete"):
             self.put_keys({"imp/a": (b"hello", 0), "imp/b": (b"", 0)})
