@@ -96,7 +96,7 @@ def rows_at(server: Agent) -> set[tuple[object, ...]]:
 def agree(servers: list[Agent], secret: str, name: str) -> None:
     """All hold the same objects, and each judges the token by its own copy."""
     wait_for(
-        lambda: all(rows_at(s) == rows_at(servers[0]) for s in servers[1:]),
+        lambda: len({frozenset(rows_at(s)) for s in servers}) == 1,  # one reading each: a follower may catch up
         timeout_s=WAIT_S,
         every_s=0.2,
         what="equal ACL tables",
