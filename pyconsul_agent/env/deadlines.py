@@ -8,6 +8,7 @@ apart, for deadlines more than `FAR_S` away a second: what is due is told up to 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Protocol
 
@@ -15,6 +16,11 @@ GRAIN_S = 1 / 32
 FAR_S = 32.0
 FAR_GRAINS = 32
 """So that there are at most some thousand instants: an empty one is kept until it has come."""
+
+
+def outside_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """The clock of the programs that call an agent. It is the loop's, unless a test can turn that forward."""
+    return getattr(loop, "outside_time", loop.time)
 
 
 class Waits(Protocol):

@@ -88,6 +88,10 @@ class TurnableLoop(asyncio.SelectorEventLoop):
         """Monotonic seconds, with what was turned."""
         return self._turnable.now()
 
+    def outside_time(self) -> float:
+        """Monotonic seconds, without what was turned. See `env.deadlines.outside_clock`."""
+        return _monotonic()
+
     @property
     def ahead_s(self) -> float:
         """How far the clock has been turned in all."""

@@ -1,7 +1,10 @@
 """The agents' clock is turned: what is due happens, what happens outside is waited for."""
 
 import asyncio
+import contextlib
+import http.client
 import http.server
+import socket
 import threading
 import time
 
@@ -124,3 +127,29 @@ def test_the_clock_stops_turning_when_nobody_waits_for_it():
 
     with asyncio.Runner(loop_factory=TurnableLoop) as runner:
         runner.run(main())
+
+
+def test_a_turned_clock_ends_no_connection_of_the_program(consul):
+    """The program's clock has not moved, so it could not foresee the end, and its next request would be lost."""
+    with (
+        contextlib.closing(http.client.HTTPConnection(*consul.http)) as idle,
+        socket.create_connection(consul.http) as slow,
+    ):
+        idle.request("GET", "/v1/status/leader")
+        idle.getresponse().read()
+        slow.sendall(b"GET /v1/status/leader HTTP/1.1\r\n")
+        consul.advance("3m")
+        idle.request("PUT", "/v1/kv/color", "blue")
+        assert idle.getresponse().read().strip() == b"true"
+        slow.sendall(b"Host: consul\r\n\r\n")
+        assert slow.recv(12) == b"HTTP/1.1 200"
+
+
+@pytest.mark.consul(http_config={"read_header_timeout": "1s"})
+def test_a_slow_client_is_still_cut_off_in_real_time(consul):
+    with socket.create_connection(consul.http, timeout=5 * SLOWNESS) as slow:
+        began = time.monotonic()
+        slow.sendall(b"GET /v1/status/leader HTTP/1.1\r\n")
+        consul.advance("30s")
+        assert not slow.recv(12).startswith(b"HTTP/1.1 200")
+        assert time.monotonic() - began >= 1

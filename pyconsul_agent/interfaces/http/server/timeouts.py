@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 
-from pyconsul_agent.env.deadlines import Deadlines
+from pyconsul_agent.env.deadlines import Deadlines, outside_clock
 from pyconsul_agent.record import Record
 
 NEVER = float("inf")
@@ -25,13 +25,14 @@ class Timeouts(Record):
 
 
 class TimedProtocol(asyncio.Protocol, ABC):
-    """A connection with one deadline. What is filed is moved lazily: most deadlines are only put off."""
+    """A connection with one deadline, by the client's clock. It is filed lazily: most deadlines are only put off."""
 
-    __slots__ = ("_deadline", "_deadlines", "_filed", "_instant", "_loop")
+    __slots__ = ("_deadline", "_deadlines", "_filed", "_instant", "_loop", "_now")
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
         self._loop = asyncio.get_running_loop()
+        self._now = outside_clock(self._loop)
         self._deadline = NEVER
         self._filed = NEVER
         """The deadline that `deadlines` knows of, at `instant`; it may be earlier than the real one."""
@@ -44,21 +45,22 @@ class TimedProtocol(asyncio.Protocol, ABC):
     def late(self) -> None:
         """The filed deadline has come; it need not be the real one."""
         self._instant, self._filed = 0, NEVER
-        if self._loop.time() >= self._deadline:
+        if self._now() >= self._deadline:
             self._timed_out()
         elif self._deadline != NEVER:
             self._file()
 
     def _expect(self, timeout_s: float) -> None:
         """Something must come within `timeout_s`."""
-        self._deadline = self._loop.time() + timeout_s
+        self._deadline = self._now() + timeout_s
         if self._filed > self._deadline:
             self._file()
 
     def _file(self) -> None:
         if self._instant:
             self._deadlines.remove(self, self._instant)
-        self._instant = self._deadlines.add(self, self._deadline)
+        ahead_s = self._loop.time() - self._now()
+        self._instant = self._deadlines.add(self, self._deadline + ahead_s)
         self._filed = self._deadline
 
     def _stop_timer(self) -> None:
