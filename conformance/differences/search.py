@@ -19,6 +19,9 @@ from conformance.differences.shrink import shrink
 WATCH_S = 0.25
 REPEATS_S = (0.3, 2.0)
 """A difference counts if it shows again with each of these times to catch up."""
+REAPED = "serfHealth"
+"""Once a minute, each of the two leaders deletes the nodes that have this check and no agent. So a difference after
+such a write may show twice by chance, but not three times."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +88,7 @@ class Search:
         first, steps = noted.difference, noted.steps
         if first.harm == "crash":
             return noted
-        for watch_s in REPEATS_S if first.may_be_delay else REPEATS_S[:1]:
+        for watch_s in REPEATS_S if first.may_be_delay or REAPED in str(steps) else REPEATS_S[:1]:
             if not self._shown(first, steps, watch_s):
                 self.counts[f"did not repeat: {first.kind}"] += 1
                 return None
