@@ -98,6 +98,7 @@ ON_PURPOSE = {
     "agent-old-atlas-flag": "we take the flags of 0.5",
     "validate-old.json": "we take the keys of 0.5",
     "double-dash-flag": "`members -detailed` asks for our release, which its error shows",
+    "denied-kv-get-recurse": "we warn that ACLs may hide keys",
     "kv-put-base64-bad": "we write no empty value for data that cannot be decoded",
     "members-detailed": "we show our release as a tag",
     "old-rpc-addr-flag": "we speak the old RPC",

@@ -38,7 +38,16 @@ def new_intention() -> Call[Document]:
 
 def may_write(keys: list[str]) -> Call[list[Document]]:
     """For each key, whether the token may write it."""
-    questions = [{"Resource": "key", "Segment": key, "Access": "write"} for key in keys]
+    return _key_rights(keys, "write")
+
+
+def may_read(keys: list[str]) -> Call[list[Document]]:
+    """For each key, whether the token may read it."""
+    return _key_rights(keys, "read")
+
+
+def _key_rights(keys: list[str], access: str) -> Call[list[Document]]:
+    questions = [{"Resource": "key", "Segment": key, "Access": access} for key in keys]
     return writing("POST", "/v1/internal/acl/authorize", documents, {}, questions)
 
 

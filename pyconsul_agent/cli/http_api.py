@@ -127,10 +127,16 @@ class API:
         with self._opened(call) as answer:
             yield from answer
 
-    def pieces(self, call: Call[Any]) -> Iterator[bytes]:
-        """An answer of any size. Raises APIError."""
-        with self._opened(call) as answer:
-            yield from iter(partial(answer.read, PIECE_BYTES), b"")
+    def counted_reply(self, call: Call[Any], count: Callable[[int], None]) -> Reply:
+        """As `reply`, for a long answer: `count` is told the size of each piece that arrives."""
+        with self._exchange(call) as answer:
+            if answer.status != 200:
+                return reply_of(answer.status, answer.getheader, answer.read(ERROR_BODY_BYTES_MAX))
+            received = bytearray()
+            while piece := answer.read(PIECE_BYTES):
+                count(len(piece))
+                received += piece
+            return reply_of(answer.status, answer.getheader, bytes(received))
 
     @contextmanager
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:

@@ -7,14 +7,17 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.kv_calls import delete_key, delete_tree, read_key, read_names, read_tree, write_key
+from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded
+from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Progress
-from pyconsul_agent.wire.go.gotypes import from_base64
+from pyconsul_agent.wire.go.gotypes import from_base64, quote
 
 STDIN_BYTES_MAX = 512 * 1024 * 1024
 
@@ -31,26 +34,64 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     many = context.on("recurse") or context.on("keys")
     if not key and not many:
         return context.complain("Error! Missing KEY argument")
+    if context.on("keys"):
+        read: Call[Any] = call(read_names, key, context.text("separator"), {})
+    else:
+        read = call(read_tree, key, {}) if many else call(read_key, key, {})
+    api = context.api()
     try:
-        api = context.api()
-        if context.on("keys"):
-            for name in api.json(call(read_names, key, context.text("separator"), {}), absent=404) or []:
-                context.say(name)
-            return 0
-        pairs = api.json(call(read_tree, key, {}) if context.on("recurse") else call(read_key, key, {}), absent=404)
+        reply = api.reply(read)
+        rows = _rows(reply)
     except APIError as error:
         # compat: read errors come without the server's words, only with the status (1.10.11).
         text = f"Unexpected response code: {error.status}" if error.status not in (0, 301) else str(error)
         return context.complain(f"Error querying Consul agent: {text}")
-    if context.on("recurse"):
-        _print_tree(context, pairs or [])
-    elif not pairs:
+    if context.on("keys"):
+        for name in rows:
+            context.say(name)
+    elif context.on("recurse"):
+        _print_tree(context, rows)
+    elif not rows:
         return context.complain(f"Error! No key exists at: {key}")
     elif context.on("detailed"):
-        context.out.write(_details(context, pairs[0]))
+        context.out.write(_details(context, rows[0]))
     else:
-        context.say(_value(context, pairs[0]))
+        context.say(_value(context, rows[0]))
+    if many:
+        _warn_of_hidden_keys(context, api, key, reply)
     return 0
+
+
+def _rows(reply: Reply) -> Sequence[Any]:
+    """The pairs or names in an answer. Raises APIError."""
+    return [] if reply.status == 404 else decoded(expect_ok(reply).body) or []
+
+
+def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply) -> None:
+    """compat: Consul prints a tree that ACLs have thinned out as if it were whole."""
+    if reply.is_filtered:
+        context.complain("Warning: the result is incomplete: ACLs hide some keys from the token")
+    # Where the default allows and no token is given, ACLs are mostly off, and the question would only fail.
+    elif (reply.is_filtered is None or api.connection.token) and (doubt := _doubt(api, prefix)):
+        context.complain(f"Warning: the result may be incomplete: {doubt}")
+
+
+def _doubt(api: API, prefix: str) -> str:
+    """Why keys below a prefix may be hidden; empty if no reason is known.
+
+    It asks for the token's rights alone, so it tells nothing of hidden keys. It misses a deny rule further down.
+    """
+    # The second name stands for the keys below: it gets the rule of the prefix, not that of an exact key.
+    try:
+        rights = api.json(command_calls.may_read([prefix, f"{prefix}\0"]), absent=401)  # 401: ACLs are off
+    except APIError as error:
+        return f"the token's rights are unknown: {error}"
+    if all(right["Allow"] for right in rights or ()):
+        return ""
+    keys = f"all keys that begin with {quote(prefix)}" if prefix else "all keys"
+    if api.connection.token:
+        return f"the token may not read {keys}"
+    return f"no token was given, and ACLs do not allow reading {keys}"
 
 
 def _print_tree(context: Context, pairs: Sequence[Pair]) -> None:
@@ -165,31 +206,20 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     """A tree as JSON."""
     at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
+    api = context.api()
     with (
         failing("Error querying Consul agent", APIError),
         Progress(context.err, "Exporting", shown=not context.out.isatty()) as progress,
     ):
-        pairs = _tree(context.api(), key, progress)
+        reply = api.counted_reply(call(read_tree, key, {}), progress.add)
+        pairs = _rows(reply)
     exported = [{"key": p["Key"], "flags": p["Flags"], "value": p.get("Value") or ""} for p in pairs]
     text = json.dumps(exported, indent="\t", ensure_ascii=False)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     context.say(text)
+    _warn_of_hidden_keys(context, api, key, reply)
     return 0
-
-
-def _tree(api: API, prefix: str, progress: Progress) -> Sequence[Pair]:
-    """The keys below a prefix. Raises APIError."""
-    received = bytearray()
-    try:
-        for piece in api.pieces(call(read_tree, prefix, {})):
-            progress.add(len(piece))
-            received += piece
-    except APIError as error:
-        if error.status != 404:
-            raise
-        return []
-    return decoded(bytes(received)) or []
 
 
 GET = Command(

@@ -1,0 +1,99 @@
+"""Commands that read keys say when ACLs are in the way."""
+
+import json
+
+import pytest
+
+from pyconsul_agent.sync import Agent
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.golden_support import case, replay
+from tests.unit.cli.later_support import consul
+
+ROOT = "00000000-0000-4000-8000-000000000001"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+READS_ALL = 'key_prefix "" { policy = "read" }'
+TREES = [("export",), ("get", "-recurse"), ("get", "-keys")]
+DOUBT = "Warning: the result may be incomplete: "
+
+
+def token_for(agent, rules):
+    acl = agent.client.acl
+    policy = acl.create_policy(f"p{len(acl.policies(token=ROOT))}", rules, token=ROOT)
+    return acl.create_token(policies=[policy.name], token=ROOT).secret
+
+
+def kv(agent, *words, token=""):
+    return consul(str(agent.http), "kv", *words, CONSUL_HTTP_TOKEN=token)
+
+
+def with_keys(**config):
+    with Agent(**config) as agent:
+        for key in ("app/a", "secret/b"):
+            assert kv(agent, "put", key, "1", token=ROOT)[0] == 0
+        yield agent
+
+
+@pytest.fixture(scope="module")
+def agent():
+    yield from with_keys(acl=ACL, present_version="")
+
+
+@pytest.fixture(scope="module")
+def later():
+    yield from with_keys(acl={**ACL, "default_policy": "allow"}, present_version="1.16.4")
+
+
+@pytest.mark.parametrize("command", TREES)
+def test_a_tree_without_a_token_comes_with_a_warning(agent, command):
+    code, out, err = kv(agent, *command)
+    assert (code, out) == (0, "[]\n" if command == ("export",) else "")
+    assert err == f"{DOUBT}no token was given, and ACLs do not allow reading all keys\n"
+
+
+def test_the_warning_is_all_that_differs_from_the_recording(agent):
+    run = case("kv", "denied-kv-get-recurse")
+    assert replay(run, str(agent.http))[:2] == (run["exit"], run["stdout"])
+
+
+@pytest.mark.parametrize("command", TREES)
+def test_a_token_is_warned_only_of_a_tree_beyond_its_rights(agent, command):
+    token = token_for(agent, 'key_prefix "app/" { policy = "read" } key "secret" { policy = "read" }')
+    code, out, err = kv(agent, *command, token=token)
+    assert (code, "app/" in out, "secret" in out) == (0, True, False)
+    assert err == f"{DOUBT}the token may not read all keys\n"
+    assert kv(agent, *command, "secret", token=token)[2].endswith('all keys that begin with "secret"\n')
+    assert kv(agent, *command, "app/", token=token)[2] == ""
+
+
+def test_a_token_that_reads_everything_is_not_warned(agent):
+    for token in (ROOT, token_for(agent, READS_ALL)):
+        code, out, err = kv(agent, "export", token=token)
+        assert (code, len(json.loads(out)), err) == (0, 2, "")
+
+
+@pytest.mark.parametrize("command", TREES)
+def test_the_warning_does_not_tell_whether_hidden_keys_exist(agent, command):
+    code, out, err = kv(agent, *command, "secret/")
+    assert (code, out, err.replace("secret/", "absent/")) == kv(agent, *command, "absent/")
+
+
+@pytest.mark.parametrize("command", TREES)
+@pytest.mark.parametrize("prefix", ["", "sec"])
+def test_a_later_version_tells_of_a_deny_rule_inside_the_tree(later, command, prefix):
+    token = token_for(later, 'key_prefix "secret/" { policy = "deny" }')
+    code, _, err = kv(later, *command, prefix, token=token)
+    assert (code, err) == (0, "Warning: the result is incomplete: ACLs hide some keys from the token\n")
+
+
+def test_a_denied_tree_is_named_where_the_default_allows(later):
+    token = token_for(later, 'key_prefix "absent/" { policy = "deny" }')
+    assert kv(later, "export", "absent/", token=token)[2].startswith(DOUBT)
+
+
+@pytest.mark.parametrize(
+    ("status", "warning"),
+    [(401, ""), (500, f"{DOUBT}the token's rights are unknown: Unexpected response code: 500 (why)\n")],
+)
+def test_an_export_succeeds_although_the_rights_cannot_be_asked(status, warning):
+    answers = {"GET": (404, b""), "POST": (status, b"why")}
+    assert ask(["kv", "export", "-token=t"], lambda method, *_: answers[method])[:3] == (0, "[]\n", warning)
