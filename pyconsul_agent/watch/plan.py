@@ -81,9 +81,7 @@ class Plan(MutableRecord):
         missing = status == 404 and self.kind in ("key", "keyprefix")
         if status != 200 and not missing:
             text = body.decode("utf-8", "replace")
-            # compat: reads of keys come without the server's words (1.10.11).
-            words = "" if self.kind in ("key", "keyprefix") else f" ({text.rstrip(chr(10)) or text})"
-            return self.failed(f"Unexpected response code: {status}{words}")
+            return self.failed(f"Unexpected response code: {status} ({text.rstrip(chr(10)) or text})")
         try:
             value = None if missing else shapes.SHAPES[self.kind](json.loads(body))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:

@@ -206,8 +206,10 @@ class _Job:
             self._context.complain(f"Unknown key '{name}', ignoring.")
             return
         answer = self._api.reply(call(read_key, key, {}))
-        if answer.status != 200:
-            self._context.complain(f"Failed to read key '{key}': {answer.status}")
+        try:
+            expect_ok(answer)
+        except APIError as error:
+            self._context.complain(f"Failed to read key '{key}': {error}")
             return
         value = base64.b64decode(decoded(answer.body)[0].get("Value") or "")
         if out:

@@ -43,9 +43,9 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         reply = api.reply(read)
         rows = _rows(reply)
     except APIError as error:
-        # compat: read errors come without the server's words, only with the status (1.10.11).
-        text = f"Unexpected response code: {error.status}" if error.status not in (0, 301) else str(error)
-        return context.complain(f"Error querying Consul agent: {text}")
+        from pyconsul_agent.cli.key_errors import key_error
+
+        return context.complain(f"Error querying Consul agent: {key_error(api, error.status, str(error))}")
     if context.on("keys"):
         for name in rows:
             context.say(name)

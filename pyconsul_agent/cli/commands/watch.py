@@ -16,6 +16,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.key_errors import key_error
 from pyconsul_agent.version import PRESENTABLE, first_with
 from pyconsul_agent.watch.handler import environment
 from pyconsul_agent.watch.plan import BadWatch, Failure, News, Plan, parse
@@ -98,6 +99,8 @@ def _next(context: Context, api: API, plan: Plan) -> News:
         try:
             answer = api.reply(Call("GET", escaped(Unchecked(request.path)), bytes, query))
             outcome = plan.answered(answer.status, answer.index, answer.body)
+            if isinstance(outcome, Failure) and plan.kind in ("key", "keyprefix"):
+                outcome = Failure(key_error(api, answer.status, outcome.text), outcome.retry_s)
         except APIError as error:
             outcome = plan.failed(str(error))
         if isinstance(outcome, News):

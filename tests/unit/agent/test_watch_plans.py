@@ -101,12 +101,12 @@ def test_after_a_failure_the_same_answer_is_no_news():
     assert plan.answered(200, 5, body({"web": []})) is None
 
 
-def test_a_refusal_is_a_failure_with_the_servers_words_but_for_keys():
+def test_a_refusal_is_a_failure_with_the_servers_words():
     nodes, key = parse({"type": "nodes"}), parse({"type": "key", "key": "a"})
     assert nodes.answered(500, 0, b"No cluster leader\n") == Failure(
         "Unexpected response code: 500 (No cluster leader)", 5.0
     )
-    assert key.answered(403, 0, b"Permission denied") == Failure("Unexpected response code: 403", 5.0)
+    assert key.answered(403, 0, b"ACL not found") == Failure("Unexpected response code: 403 (ACL not found)", 5.0)
 
 
 @given(st.sampled_from(TYPES), st.binary(max_size=200))

@@ -111,6 +111,7 @@ def test_member_states_are_shown():
 JOIN_ERROR = (
     b"1 error occurred:\n\t* Failed to join 127.0.0.77:8301: dial tcp 127.0.0.77:8301: connect: connection refused\n\n"
 )
+REFERENCE_VERSION = ("GET", "/v1/agent/version", 200, {"HumanVersion": "1.10.11"})
 ANSWERS = {
     # run -> [(method, target, status, body)]
     "join": [("PUT", "/v1/agent/join/127.0.0.2", 200, b"")],
@@ -149,11 +150,11 @@ ANSWERS = {
         )
     ],
     "acl-deny-kv": [("PUT", "/v1/kv/a", 403, b"Permission denied")],
-    "acl-bad-token": [("GET", "/v1/kv/a", 403, b"ACL not found")],
+    "acl-bad-token": [("GET", "/v1/kv/a", 403, b"ACL not found"), REFERENCE_VERSION],
     "kv-get-missing": [("GET", "/v1/kv/nope", 404, b"")],
     "kv-get-recurse-none": [("GET", "/v1/kv/zzz?recurse=", 404, b"")],
-    "kv-get-dc": [("GET", "/v1/kv/app/name?dc=nodc", 500, b"No path to datacenter")],
-    "namespace-oss": [("GET", "/v1/kv/w/name?ns=x", 400, b"Invalid query parameter")],
+    "kv-get-dc": [("GET", "/v1/kv/app/name?dc=nodc", 500, b"No path to datacenter"), REFERENCE_VERSION],
+    "namespace-oss": [("GET", "/v1/kv/w/name?ns=x", 400, b"Invalid query parameter"), REFERENCE_VERSION],
     "kv-export-none": [("GET", "/v1/kv/zzz?recurse=", 404, b"")],
     "kv-delete": [("DELETE", "/v1/kv/imp/a", 200, b"true")],
     "kv-delete-recurse": [("DELETE", "/v1/kv/imp/?recurse=", 200, b"true")],
@@ -239,7 +240,8 @@ def test_run_with_agent(run):
     def answer(method, target, body, headers):
         wanted_method, wanted_target, status, reply = expected.pop(0)
         assert (method, target) == (wanted_method, wanted_target)
-        assert headers.get("X-Consul-Token") == run.get("env", {}).get("CONSUL_HTTP_TOKEN")
+        token = None if target == REFERENCE_VERSION[1] else run.get("env", {}).get("CONSUL_HTTP_TOKEN")
+        assert headers.get("X-Consul-Token") == token
         return status, reply
 
     with server(answer) as address:

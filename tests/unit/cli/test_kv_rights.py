@@ -1,9 +1,12 @@
 """Commands that read keys say when ACLs are in the way."""
 
 import json
+import signal
+from types import SimpleNamespace
 
 import pytest
 
+from pyconsul_agent.cli.commands import watch
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.commands_support import ask
 from tests.unit.cli.golden_support import case, replay
@@ -97,3 +100,43 @@ def test_a_denied_tree_is_named_where_the_default_allows(later):
 def test_an_export_succeeds_although_the_rights_cannot_be_asked(status, warning):
     answers = {"GET": (404, b""), "POST": (status, b"why")}
     assert ask(["kv", "export", "-token=t"], lambda method, *_: answers[method])[:3] == (0, "[]\n", warning)
+
+
+@pytest.mark.parametrize("flags", [(), ("-recurse",), ("-keys",)])
+def test_a_refused_read_shows_the_reason(agent, flags):
+    refusal = "Error querying Consul agent: Unexpected response code: 403 (ACL not found)\n"
+    assert kv(agent, "get", *flags, "app/a", token="unknown") == (1, "", refusal)
+
+
+@pytest.fixture
+def refused_watch(monkeypatch):
+    """The log of a watch with an unknown token, which is interrupted in its first pause."""
+    handlers = {}
+    monkeypatch.setattr(signal, "signal", handlers.__setitem__)
+    monkeypatch.setattr(watch, "time", SimpleNamespace(sleep=lambda _: handlers[signal.SIGINT](signal.SIGINT, None)))
+    return lambda agent, *flags: consul(str(agent.http), "watch", "-token=unknown", *flags)[2]
+
+
+@pytest.mark.parametrize("flags", [("-type=key", "-key=a"), ("-type=keyprefix", "-prefix=a")])
+def test_a_refused_watch_shows_the_reason_and_that_it_retries(agent, refused_watch, flags):
+    assert refused_watch(agent, *flags).endswith('error="Unexpected response code: 403 (ACL not found)" retry=5s\n')
+
+
+def test_at_an_agent_of_the_reference_version_only_keys_lack_the_reason(refused_watch):
+    with Agent(acl=ACL, present_version="1.10.11") as agent:
+        assert kv(agent, "get", "a", token="unknown")[2].endswith("code: 403\n")
+        assert 'code: 403" retry' in refused_watch(agent, "-type=key", "-key=a")
+        assert "403 (ACL not found)" in refused_watch(agent, "-type=nodes")
+
+
+def test_exec_shows_why_it_cannot_read_a_result(monkeypatch):
+    monkeypatch.setattr(signal, "signal", lambda number, handler: None)
+    listings = [(500, b"the end"), (200, ["_rexec/s/n1/exit"])]
+
+    def answer(method, target, *_):
+        if method == "GET" and target.startswith("/v1/kv/"):
+            return listings.pop() if "keys" in target else (403, b"why")
+        return 200, True if "acquire" in target else {"ID": "s", "Config": {"Datacenter": "dc1", "NodeName": "n1"}}
+
+    err = ask(["exec", "-wait=60s", "-wait-repl=1ms", "true"], answer)[2]
+    assert "Failed to read key '_rexec/s/n1/exit': Unexpected response code: 403 (why)\n" in err

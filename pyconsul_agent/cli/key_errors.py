@@ -1,0 +1,23 @@
+"""The text for a failed read of keys, which Consul 1.10 shows without the agent's reason."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.version import PRESENTABLE
+
+
+def key_error(api: API, status: int, text: str) -> str:
+    """`text`, which has the reason. compat: only the status, if the agent was told to present 1.10.11."""
+    if status < 400:  # no answer, or a redirect, whose explanation is our own
+        return text
+    try:  # without the token and the flags, which may be what was refused
+        shown = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))
+    except APIError:  # the first error is the one to report
+        return text
+    presented = PRESENTABLE.get(shown.get("HumanVersion", "")) if isinstance(shown, dict) else None
+    if presented is None or presented.later_errors or shown.get("PyconsulAdditions"):
+        return text
+    return f"Unexpected response code: {status}"
