@@ -73,7 +73,7 @@ class _Run:
         self._context = context
         self._api = api
         self._caller = BlockingCaller(api)
-        self._is_waiting = self._is_stopped = False
+        self._is_waiting = self._is_stopped = self._is_interrupted = False
         self._hold: Hold
         if limit == 1:
             key = "/".join(part for part in (prefix.rstrip("/"), SEMAPHORE_KEY) if part)
@@ -89,6 +89,7 @@ class _Run:
             self._context.out.flush()
 
     def _stop(self, number: int, frame: object) -> None:
+        self._is_interrupted |= number == signal.SIGINT
         self._is_stopped = True
         if self._is_waiting:
             self._is_waiting = False
@@ -109,6 +110,7 @@ class _Run:
         try:
             if self._is_stopped:
                 self._context.complain("Shutdown triggered during lock acquisition")
+                code = self._cut_short()
             else:
                 code = self._with_child(words)
         finally:
@@ -178,10 +180,17 @@ class _Run:
             return self._say_lost()
         if self._is_stopped:
             self._end(child, "Shutdown triggered, killing child")
-            return 0
+            return 0 if child.poll() == 0 else self._cut_short()
         failed = self._ended_badly(child)
         self._tell("Child terminated, releasing lock")
         return CHILD_FAILED if failed and self._context.on("child-exit-code") else 0
+
+    def _cut_short(self) -> int:
+        """The exit code when a signal has kept the program from ending well. SIGTERM is an orderly stop.
+
+        compat: after Ctrl-C, Consul gives 0 or 2, by whether it notices the signal or the program's end first.
+        """
+        return CHILD_FAILED if self._is_interrupted and self._context.on("child-exit-code") else 0
 
     def _say_lost(self) -> int:
         self._context.complain(f"Lock lost: {self._hold.lost}")

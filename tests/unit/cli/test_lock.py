@@ -7,8 +7,11 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from pyconsul_agent.cli.process_group import GUARD
 from pyconsul_agent.env import boot_clock
+from tests.unit.cli.later_support import consul as command_line
 
 ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = 60.0
@@ -57,3 +60,29 @@ def test_the_guard_kills_the_group_at_its_deadline():
     ):
         guard.stdin.write(f"{program.pid}\n{boot_clock.now()}\n".encode())
         assert program.wait(PATIENCE_S) == -signal.SIGKILL
+
+
+@pytest.fixture
+def own_signals():
+    """For `lock` in this process, which sets handlers."""
+    before = {number: signal.getsignal(number) for number in signal.valid_signals()}
+    yield
+    for number, handler in before.items():
+        if signal.getsignal(number) != handler:
+            signal.signal(number, handler)
+
+
+@pytest.mark.usefixtures("own_signals")
+@pytest.mark.parametrize(
+    ("flags", "program", "code"),
+    [
+        (["-child-exit-code"], "kill -INT $PPID; exec sleep 600", 2),
+        (["-child-exit-code"], "trap 'exit 0' TERM; kill -INT $PPID; while :; do :; done", 0),
+        (["-child-exit-code"], "kill -TERM $PPID; exec sleep 600", 0),
+        ([], "kill -INT $PPID; exec sleep 600", 0),
+    ],
+    ids=["interrupted", "ends-well", "terminated", "without-the-flag"],
+)
+def test_a_program_that_an_interrupt_cuts_short_has_failed(consul, flags, program, code):
+    assert command_line(str(consul.http), "lock", *flags, "job", program, PATH=os.environ["PATH"])[0] == code
+    assert consul.kv.keys() == []
