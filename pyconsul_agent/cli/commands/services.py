@@ -117,10 +117,8 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
     api = context.api()
     for service in services:
         each = str(service.get("ID") or service.get("Name", ""))
-        # compat: 1.10.11 says `registering`, and names the name, also where only the id was given.
-        api.perform(
-            f"Error registering service {quote(str(service.get('Name', '')))}", call(LocalAgent.deregister, each)
-        )
+        # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.
+        api.perform(f"Error deregistering service {quote(each)}", call(LocalAgent.deregister, each))
         context.say(f"Deregistered service: {each}")
     return 0
 

@@ -146,6 +146,14 @@ def test_two_slashes_in_an_id_reach_the_agent():
     assert seen[0][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
 
 
+def test_a_failed_deregistration_names_the_id(tmp_path):
+    file = tmp_path / "web.hcl"
+    file.write_text('service { name = "web" id = "nope" }')
+    for argument in ("-id=nope", str(file)):
+        code, _, err, _ = ask(["services", "deregister", argument], lambda *_: (404, b"Unknown"))
+        assert (code, err) == (1, 'Error deregistering service "nope": Unexpected response code: 404 (Unknown)\n')
+
+
 def test_the_first_error_ends_registration():
     code, out, err, seen = ask(["services", "register", "-name=zz"], lambda *_: (403, b"Permission denied"))
     assert (code, out, len(seen)) == (1, "", 1)
