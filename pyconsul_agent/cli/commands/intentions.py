@@ -53,7 +53,8 @@ def _from_arguments(context: Context, arguments: Sequence[str]) -> Row:
         raise ValueError("Must specify two arguments: source and destination")
     row: Row = {"SourceType": "consul", "Action": "deny" if context.on("deny") else "allow"}
     for side, text in zip(("Source", "Destination"), arguments, strict=True):
-        namespace, slash, name = text.partition("/")
+        local = text.removeprefix("default/") if text.count("/") == 2 else text  # the only partition
+        namespace, slash, name = local.partition("/")
         if "/" in name:
             raise ValueError(f"Invalid intention {side.lower()}: target can contain at most one '/'")
         row[f"{side}Name"] = name if slash else text

@@ -69,13 +69,14 @@ class Intentions(ServerHandlers):
         if by not in ("source", "destination"):
             raise HTTPError(500, "'by' parameter must be one of 'source' or 'destination'")
         _required(request, "name")
-        names = [_name_of("name", text) for text in request.query.all("name")]
+        given = request.query.all("name")
+        names = [_name_of("name", text, self._defaults, "match entry") for text in given]
         partition = NAMESPACE if self._defaults.presented.later_entry_answers else None
         entries = tuple(IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name) for name in names)
         asked = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, asked)
         none = None if self._defaults.presented.later_members else ()  # compat: `null` in 1.10 too
-        rows = {name: found or none for name, found in zip(names, reply.matches or (), strict=False)}
+        rows = {text: found or none for text, found in zip(given, reply.matches or (), strict=False)}
         headers = meta_headers(reply, asked)
         if asked.use_cache:
             headers["X-Cache"] = "MISS"
@@ -84,7 +85,7 @@ class Intentions(ServerHandlers):
     async def check(self, request: Request) -> Response:
         """Whether a source may connect to a destination."""
         fields = self._read_fields(request)
-        source, destination = _pair(request, self._defaults)
+        source, destination = _pair(request, self._defaults, is_check=True)
         asked = IntentionQueryRequest(
             check=IntentionQueryCheck(
                 source_ns=NAMESPACE,
@@ -207,26 +208,31 @@ def _required(request: Request, name: str) -> str:
     return value
 
 
-def _pair(request: Request, defaults: Defaults) -> tuple[str, str]:
+def _pair(request: Request, defaults: Defaults, *, is_check: bool = False) -> tuple[str, str]:
     """The names that `source` and `destination` give."""
-    text, partitions = _required(request, "source"), defaults.presented.later_entry_answers
-    if defaults.presented.later_errors and not partitions and text.count("/") == 2:
-        raise HTTPError(500, f"Invalid SourceNS {quote(text.split('/')[1])}: Namespaces is a Consul Enterprise feature")
-    source = _name_of("source", text, partitions=partitions)
-    return source, _name_of("destination", _required(request, "destination"), partitions=partitions)
+    source, destination = (
+        _name_of(side, _required(request, side), defaults, side if is_check else "")
+        for side in ("source", "destination")
+    )
+    return source, destination
 
 
-def _name_of(parameter: str, text: str, *, partitions: bool = False) -> str:
-    """A name, perhaps behind its namespace. Raises HTTPError."""
-    if partitions and text.count("/") == 2:
-        partition, namespace, text = text.split("/")
-        side = parameter.capitalize()
-        if namespace != NAMESPACE:
-            raise HTTPError(500, f"Invalid {side}NS {quote(namespace)}: Namespaces is a Consul Enterprise feature")
-        if partition != NAMESPACE:
-            raise HTTPError(
-                500, f"Invalid {side}Partition {quote(partition)}: Partitions is a Consul Enterprise feature"
-            )
+def _name_of(parameter: str, text: str, defaults: Defaults, subject: str) -> str:
+    """A name, perhaps behind its namespace, and in later versions behind a partition before that. Raises HTTPError.
+
+    An error calls the name `subject`; without one, it names the field of the intention.
+    """
+    if defaults.presented.later_errors and text.count("/") > 1:
+        if text.count("/") > 2:
+            raise HTTPError(500, f"{parameter} {quote(text)} is invalid: input can contain at most two '/'")
+        partition, namespace, name = text.split("/")
+        # compat: Consul ignores another partition, in writes another namespace too, and so acts on a local service.
+        for kind, field, given in (("namespace", "NS", namespace), ("partition", "Partition", partition)):
+            if given.lower() not in ("", NAMESPACE):
+                what = f"{subject} {kind}" if subject else parameter.capitalize() + field
+                feature = f"{kind.capitalize()}s is a Consul Enterprise feature"
+                raise HTTPError(500, f"Invalid {what} {quote(given)}: {feature}")
+        return name
     if text.count("/") > 1:
         raise HTTPError(500, f"{parameter} {quote(text)} is invalid: input can contain at most one '/'")
     namespace, slash, name = text.rpartition("/")

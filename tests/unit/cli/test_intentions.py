@@ -177,3 +177,9 @@ def test_an_intention_that_was_written_by_its_names_is_replaced_by_them():
         words = ["intention", "create", f"-http-addr={address}", "-deny", "-replace", "web", "db"]
         assert main(words, out=io.StringIO(), err=io.StringIO(), stdin=io.BytesIO(), environ={}) == 0
     assert written == [("PUT", f"{PATH}/exact", {"source": ["web"], "destination": ["db"]}, "deny")]
+
+
+def test_create_takes_names_in_the_default_partition():
+    run = {"argv": ["consul", "intention", "create", "default/default/api", "default/default/db"]}
+    with server(answer) as address:
+        assert replay(run, address) == (0, "Created: api => db (allow)\n", "")
