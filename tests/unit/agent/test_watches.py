@@ -9,6 +9,7 @@ import pytest
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
+from pyconsul_agent.app.in_process_http import ask as ask_in_process
 from pyconsul_agent.app.in_process_http import own_api
 from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.env.real_process import RealProcess
@@ -16,6 +17,7 @@ from pyconsul_agent.errors import ConfigError, NetError, NoLeader
 from pyconsul_agent.interfaces.http.server.message import JSON, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
+from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.watch.plan import Request
 from tests.support.loops import run_async, run_sim
 from tests.support.processes import is_running
@@ -273,3 +275,18 @@ def test_the_api_is_asked_as_a_client_would():
     assert request.path == "/v1/kv/a b?%"
     assert request.query.pairs == [("index", "3"), ("tag", "x"), ("tag", "y&z")]
     assert request.headers == {"x-consul-token": "secret"}
+
+
+@pytest.mark.parametrize(
+    ("version", "page"),
+    [("1.10.11", "options.html"), ("1.16.4", "config/config-files"), ("1.22", "config/config-files")],
+)
+def test_a_body_that_is_too_large_gets_the_link_of_the_presented_version(version, page):
+    async def handler(request):
+        return Response(200)
+
+    route = Route("/v1/kv/", (("PUT", handler),), ANYONE, body_bytes_max=1)
+    pipeline = Pipeline(RouteTable([route]), Rules(presented=PRESENTABLE[version]), Recorder())
+    answer = run_sim(1, lambda _: ask_in_process(pipeline, "PUT", "/v1/kv/a", body=b"12"))
+    assert answer.status == 413
+    assert answer.body.decode().endswith(f"/agent/{page}#kv_max_value_size.")
