@@ -5,7 +5,7 @@ See docs/reference/differences.md#unknown-data.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import dropped_data
@@ -13,6 +13,8 @@ from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
 from pyconsul_agent.version import STORED, Presented, of_release
+
+REMEDY = "Save and restore a snapshot"
 
 
 def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
@@ -44,10 +46,41 @@ def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented
     return (*dropped_data.findings(store), *_peer_upstreams(store), *(_splits(store) if theirs else ()), *ahead)
 
 
+class DivergenceWatch:
+    """A server's `divergence`, which goes on naming a split after the last server of Consul has left.
+
+    A server of ours that was filled from Consul's snapshot has Consul's side of the split, and cannot know it.
+    """
+
+    def __init__(
+        self, servers: Callable[[], Iterable[ServerInfo]], store: Callable[[], Store], presented: Presented
+    ) -> None:
+        self._servers = servers
+        self._store = store
+        self._presented = presented
+        self._was_mixed = False
+        self._mixed_until = 0
+        """The index of the latest split that may have come about beside a server of Consul."""
+
+    def lines(self) -> tuple[str, ...]:
+        """As of now."""
+        servers, store = list(self._servers()), self._store()
+        is_mixed = not all(each.is_ours for each in servers)
+        if is_mixed or self._was_mixed:  # it may have left just after a split
+            self._mixed_until = max(store.splits.values(), default=0)
+        self._was_mixed = is_mixed
+        inherited = [
+            f"a server that got its state from Consul may differ since index {index}: {what}. {REMEDY}"
+            for what, index in store.splits.items()
+            if not is_mixed and index <= self._mixed_until
+        ]
+        return (*inherited, *divergence(servers, store, self._presented))
+
+
 def _splits(store: Store) -> Iterator[str]:
     """Where a fault of Consul's servers has parted them from ours, or will."""
     for what, index in store.splits.items():
-        yield f"servers of Consul differ since index {index}: {what}. Save and restore a snapshot"
+        yield f"servers of Consul differ since index {index}: {what}. {REMEDY}"
     for check in store.tables.checks.rows.values():
         row = store.tables.services.get(service_key(check.node, check.service_id)) if check.service_id else None
         if row and (check.service_name, check.service_tags or ()) != (row.service.service, row.service.tags or ()):

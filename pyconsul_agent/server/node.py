@@ -34,7 +34,7 @@ from pyconsul_agent.server.delegate import ServerDelegate
 from pyconsul_agent.server.departure import Departure
 from pyconsul_agent.server.diagnosis import LeaderWatch, facts_of
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.divergence import divergence, divergence_risks
+from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerMeasures
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
@@ -119,10 +119,9 @@ class ServerNode(ServerDelegate):
             expect=config.expect if config.expect > 1 else 0,
             datacenter=config.datacenter, own_name=config.node_name, members=core.lan.members,
         )  # fmt: skip
-
-        def diverging() -> tuple[str, ...]:
-            return divergence(core.datacenters.servers_in(config.datacenter), core.store, config.presented)
-
+        diverging = DivergenceWatch(
+            lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
+        ).lines
         self.observer = ServerObserver(core, lambda: autopilot.server_states, diverging, self._enrolling)
         super().__init__(
             core,

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import entry_of
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.divergence import divergence
+from pyconsul_agent.server.divergence import DivergenceWatch, divergence
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.server.endpoints.txn import Txn
@@ -180,6 +180,24 @@ def test_a_command_that_consul_applies_otherwise_is_named_beside_it_until_a_rest
     assert findings(state, ()) == ()
     state.fsm.restore([written(state.fsm)])()
     assert findings(state) == ()
+
+
+@pytest.mark.parametrize("looks_again", [True, False], ids=["seen-beside-it", "just-before-it-left"])
+def test_a_split_is_still_named_after_the_last_server_of_consul_has_left(looks_again):
+    state, servers = with_misspelled_check(Follower()), [CONSUL]
+    watch = DivergenceWatch(lambda: servers, lambda: state.store, REFERENCE)
+    assert watch.lines() == ()
+    state.apply(*SPLITS[mixed_servers.MISSPELLED_NODE])
+    if looks_again:
+        assert watch.lines() == findings(state)
+    servers.clear()
+    [line] = watch.lines()
+    assert line.startswith("a server that got its state from Consul may differ since index 103: a registration")
+    state.apply(*SPLITS[mixed_servers.RESPELLED_NODE])  # among ours alone, this splits nothing
+    assert watch.lines() == (line,)
+    state.fsm.restore([written(state.fsm)])()
+    state.apply(*SPLITS[mixed_servers.MISSPELLED_NODE])
+    assert watch.lines() == ()
 
 
 def test_a_transaction_that_consul_aborts_too_is_not_named():
