@@ -14,7 +14,8 @@ from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enable
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
 from pyconsul_agent.version import STORED, Presented, of_release
 
-REMEDY = "Save and restore a snapshot"
+REMEDY = "Save and restore a snapshot while a pyconsul server leads"
+"""A snapshot of Consul's keeps a node's two spellings, which the two kinds of server then load differently."""
 
 
 def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:

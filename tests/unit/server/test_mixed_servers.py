@@ -176,7 +176,8 @@ def test_a_command_that_consul_applies_otherwise_is_named_beside_it_until_a_rest
     state = with_misspelled_check(Follower())
     assert findings(state) == ()
     state.apply(*SPLITS[what])
-    assert findings(state) == (f"servers of Consul differ since index 103: {what}. Save and restore a snapshot",)
+    remedy = "Save and restore a snapshot while a pyconsul server leads"
+    assert findings(state) == (f"servers of Consul differ since index 103: {what}. {remedy}",)
     assert findings(state, ()) == ()
     state.fsm.restore([written(state.fsm)])()
     assert findings(state) == ()
