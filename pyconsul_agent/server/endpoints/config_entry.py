@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -9,7 +10,7 @@ from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import writes_config_name
-from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.errors import PermissionDenied, RaftError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import EntryView
 from pyconsul_agent.server.blocking import Blocking
@@ -75,6 +76,9 @@ class ConfigEntries(StoreFamily):
         self._prove = prove
         self._gate = gate
         self._connect_enabled = connect_enabled
+        self._beside_consul = asyncio.Lock()
+        self._is_settled = True
+        """False while the last write beside Consul may still be committed: its caller has gone, or it has failed."""
 
     def _entry(self, request: ConfigEntryRequest, who: ResolvedToken) -> ConfigEntry:
         """The entry of a write, if it may be written here. Raises RPCError."""
@@ -106,14 +110,35 @@ class ConfigEntries(StoreFamily):
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
         if self._stored(entry) and await self._is_proven(entry):
             return True
+        logged = replace(request, entry=config_entry.for_log(entry), op=op)
+        if self._gate.own_refusal(""):
+            return await self._apply_beside_consul(entry, logged)
+        return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
+
+    async def _apply_beside_consul(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
+        """One write at a time, because two entries that are harmless alone can together split or crash Consul."""
+        async with self._beside_consul:
+            if not self._is_settled:
+                await self._proposer.barrier()
+                self._is_settled = True
+            self._require_applied_alike(entry)
+            self._is_settled = False
+            try:
+                is_stored = bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
+            except RPCError as error:
+                self._is_settled = not isinstance(error.__cause__, RaftError)
+                raise
+            self._is_settled = True
+            return is_stored
+
+    def _require_applied_alike(self, entry: ConfigEntry) -> None:
+        """Raises RPCError for an entry that a server of Consul would not apply as ours do."""
         if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
             problem := self._gate.own_refusal(f"naming one service {quote(name_of(entry))} and {quote(other)}")
         ):
             raise RPCError(problem)
         if isinstance(entry, ServiceSplitterConfigEntry) and self._gate.own_refusal(""):
             self._require_mergeable(entry)
-        logged = replace(request, entry=config_entry.for_log(entry), op=op)
-        return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
 
     def _require_mergeable(self, entry: ServiceSplitterConfigEntry) -> None:
         """Raises RPCError for header changes at which a server of Consul would crash."""

@@ -1,5 +1,6 @@
 """What a leader of ours logs, Consul's servers apply alike, and the reverse; else `Divergence` names it."""
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -151,6 +152,53 @@ async def test_an_entry_whose_service_is_spelled_otherwise_is_refused_beside_con
         await mixed.write(resolver)
     assert await ours.write(resolver)
     assert (mixed.store.splits, ours.store.splits) == ({}, {mixed_servers.MISSPELLED_ENTRY: 102})
+
+
+class SlowLeader(Leader):
+    """Its proposals wait for `commits`, and are then applied in order whether or not their callers still wait."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.commits, self.pending = asyncio.Event(), []
+        self.proposer.barrier = self._barrier
+
+    async def _propose(self, kind, body):
+        self.pending.append(task := asyncio.create_task(self._commit(kind, body)))
+        return await asyncio.shield(task)
+
+    async def _commit(self, kind, body):
+        await self.commits.wait()
+        return await super()._propose(kind, body)
+
+    async def _barrier(self):
+        await asyncio.gather(*self.pending)
+
+    async def begin(self, kind, name):
+        write = asyncio.create_task(self.write(entry_of({"Kind": kind, "Name": name})))
+        await asyncio.sleep(0)
+        return write
+
+
+@pytest.mark.parametrize("is_canceled", [False, True], ids=["awaited", "canceled"])
+async def test_beside_consul_an_entry_is_judged_with_those_that_are_not_committed_yet(is_canceled):
+    leader = SlowLeader()
+    first = await leader.begin("service-defaults", "Web")
+    if is_canceled:
+        first.cancel()
+        await asyncio.wait([first])
+    second = await leader.begin("service-resolver", "web")
+    leader.commits.set()
+    with pytest.raises(RPCError, match='naming one service "web" and "Web" is not supported by server c'):
+        await second
+    assert (len(leader.log), leader.store.splits) == (1, {})
+
+
+async def test_among_our_servers_entries_do_not_wait_for_each_other():
+    leader = SlowLeader(servers=())
+    writes = [await leader.begin("service-defaults", name) for name in ("a", "b")]
+    assert len(leader.pending) == 2
+    leader.commits.set()
+    assert await asyncio.gather(*writes) == [True, True]
 
 
 SET = {"KV": {"Verb": "set", "DirEnt": {"Key": "k"}}}
