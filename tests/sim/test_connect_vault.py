@@ -71,6 +71,24 @@ def test_requests_for_leaves_do_not_repeat_a_refused_login():
     simulate(scenario)
 
 
+def test_refused_logins_of_one_role_are_counted_across_changes_of_the_configuration():
+    async def scenario(site):
+        vault = await vault_of(site)
+        api = await site.server(connect=ON_VAULT | {"ca_config": APPROLE})
+        root = await active(api)
+        for number in range(6):
+            vault.destroyed.add(secret := f"typo-{number}")
+            method = {"Type": "approle", "Params": {"role_id": "r", "secret_id": secret}}
+            status, text = await api.said(CONFIGURE, {"Provider": "vault", "Config": APPROLE | {"AuthMethod": method}})
+            assert (status, "is not sent for another" in text) == (500, number >= 4), text
+        assert len(vault.logins) == 1 + 4
+        vault.tokens.clear()
+        await asyncio.sleep(10)
+        await path_to(root, api)  # the credentials in use still log in
+
+    simulate(scenario)
+
+
 def test_no_five_logins_fail_within_the_time_for_which_vault_counts_them():
     refusals, tried = Refusals("approle"), []
     for now in range(0, 7200, 5):

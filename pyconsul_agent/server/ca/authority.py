@@ -36,7 +36,7 @@ from pyconsul_agent.server.ca.settings import (
 )
 from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.ca.vault import VaultProvider
-from pyconsul_agent.server.ca.vault_api import VaultAPI
+from pyconsul_agent.server.ca.vault_api import USERS_KEPT_MAX, RefusalsByUser, VaultAPI
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.protocols import HTTPCall
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime, seconds
@@ -68,6 +68,7 @@ class Authority:
         self._own_block = config.ca_config
         self._vaults: deque[VaultAPI] = deque(maxlen=2)
         """Of the configuration in use and the one that is tried: each logs in once."""
+        self._refused_logins = RefusalsByUser(USERS_KEPT_MAX)
         self._env = env
         self._log = log
         self._lock = asyncio.Lock()
@@ -164,7 +165,7 @@ class Authority:
             raise RPCError(f"error configuring provider: {error}") from None
         api = next((each for each in self._vaults if each.settings == settings), None)
         if api is None:
-            self._vaults.append(api := VaultAPI(settings, self._http, self._env))
+            self._vaults.append(api := VaultAPI(settings, self._http, self._env, self._refused_logins))
         return api
 
     async def _prune(self) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import Mapping
 from typing import Any
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.pem import read_pem
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, for_calls
@@ -22,12 +24,17 @@ REFUSED = (400, 401, FORBIDDEN)
 LOGIN_PAUSE_S = 5.0
 """A token younger than this is refused for its policies: another login would not help."""
 RENEWAL_MIN_S, RENEWAL_MAX_S = 1.0, 60.0
+USERS_KEPT_MAX = 16
+
+RefusalsByUser = BoundedCache[tuple[str, ...], Refusals]
+"""By Vault's address, the namespace, the path of the login and the role's ID."""
 
 
 class VaultAPI:
     """Methods raise RPCError, which never holds the token."""
 
-    def __init__(self, settings: CASettings, http: HTTPCall, env: Env) -> None:
+    def __init__(self, settings: CASettings, http: HTTPCall, env: Env, refusals: RefusalsByUser) -> None:
+        """`refusals` is shared by all configurations: Vault counts a user's failures whichever of them was tried."""
         self.settings = settings
         self._http = http
         self._env = env
@@ -36,7 +43,7 @@ class VaultAPI:
         self._token = settings.token
         self._logged_in_at = float("-inf")
         self._logging_in = asyncio.Lock()
-        self._refusals: Refusals | None = None
+        self._refusals = refusals
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
         """Status and text of a GET; with a status of `absent` the text is empty."""
@@ -95,26 +102,27 @@ class VaultAPI:
                 path, body = await self._env.blocking(lambda: method.login(lambda file: read_pem(file, read)))
             except ValueError as error:
                 raise RPCError(f"Vault: login by {method.type}: {error}") from None
-            text = await self._post_login(method.type, path, json.dumps(body).encode())
+            text = await self._post_login(method.type, path, body)
             token = _part("auth", path, text).get("client_token")
             if not isinstance(token, str) or not token:
                 raise RPCError(f"Vault: the answer of {path} has no token")
             self._token, self._logged_in_at = token, self._env.clock.monotonic()
 
-    async def _post_login(self, kind: str, path: str, body: bytes) -> str:
+    async def _post_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
         """The answer to a login, unless so many were refused that this one might lock the role."""
-        refusals, now = self._refusals or Refusals(kind), self._env.clock.monotonic
-        if refusals.wait_s(body, now()) > 0:
-            raise RPCError(refusals.reason)
+        body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
+        user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
+        refusals = self._refusals.use(user) or self._refusals.put(user, Refusals(kind))
+        if (wait_s := refusals.wait_s(body, now())) > 0:
+            raise RPCError(f"this login is not sent for another {math.ceil(wait_s)} s, after: {refusals.reason}")
         status, answer = await self._send("POST", path, body, "")
         try:
             text = self._text(f"POST {path}", status, answer)
         except RPCError as error:
             if status in REFUSED:
                 refusals.add(body, str(error), now())
-                self._refusals = refusals
             raise
-        self._refusals = None
+        refusals.accept(body)
         return text
 
     async def _send(self, method: str, path: str, body: bytes, token: str) -> tuple[int, bytes]:

@@ -106,17 +106,21 @@ def _block(value: object, name: str) -> Mapping[str, Any]:
 
 
 class Refusals:
-    """The logins that Vault has refused in a row, and how long the next one must wait for that."""
+    """The logins of one user that Vault has refused in a row, and how long the next one must wait for that."""
 
     def __init__(self, kind: str) -> None:
         self._locks = kind in LOCKING
         self._count = 0
         self._last_at = float("-inf")
         self._body = b""
+        self._accepted = b""
+        """The credentials of the last login that succeeded, unless they have been refused since."""
         self.reason = ""
 
     def wait_s(self, body: bytes, now: float) -> float:
         """Until a login with these credentials may be tried. Two attempts are kept for credentials that come late."""
+        if body == self._accepted:
+            return 0.0
         is_same = body == self._body
         if self._locks and self._count >= (2 if is_same else REFUSALS_MAX):
             return self._last_at + FORGOTTEN_S - now
@@ -126,3 +130,9 @@ class Refusals:
         """One more."""
         self._count = self._count + 1 if now - self._last_at < FORGOTTEN_S else 1
         self._last_at, self._body, self.reason = now, body, reason
+        if body == self._accepted:
+            self._accepted = b""
+
+    def accept(self, body: bytes) -> None:
+        """A login has succeeded, at which Vault forgets the failures."""
+        self._count, self._body, self._accepted = 0, b"", body
