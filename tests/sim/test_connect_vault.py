@@ -89,6 +89,26 @@ def test_refused_logins_of_one_role_are_counted_across_changes_of_the_configurat
     simulate(scenario)
 
 
+def test_requests_for_leaves_back_off_from_a_login_that_fails_for_another_cause():
+    async def scenario(site):
+        vault = await vault_of(site)
+        api = await site.server(connect=ON_VAULT | {"ca_config": APPROLE})
+        root = await active(api)
+        await asyncio.sleep(10)
+        vault.logins_fail = True
+        vault.tokens.clear()
+        for number in range(30):
+            status, text = await api.said(f"GET /v1/agent/connect/ca/leaf/s{number}")
+            assert status == 500 and "no directory" in text
+            await asyncio.sleep(1)
+        assert len(vault.logins) <= 1 + 6
+        vault.logins_fail = False
+        await asyncio.sleep(16)
+        await path_to(root, api)
+
+    simulate(scenario)
+
+
 def test_no_five_logins_fail_within_the_time_for_which_vault_counts_them():
     refusals, tried = Refusals("approle"), []
     for now in range(0, 7200, 5):

@@ -74,6 +74,7 @@ class Vault:
         """When each was made, and renewed last."""
         self.destroyed = set()
         """Secret IDs whose login is refused."""
+        self.logins_fail = False
         self.logins, self.active = [], ""
         """The paths and bodies of logins; where a standby sends its clients."""
 
@@ -111,6 +112,8 @@ class Vault:
             return 200, issuing.certificate_pem(mount.issuers[int(rest.split("/")[1])][1])
         if name == "auth" and "/login" in rest:
             self.logins.append((path, body))
+            if self.logins_fail:
+                return 500, {"errors": ["no directory"]}
             if body.get("secret_id") in self.destroyed:
                 return 400, {"errors": ["invalid role or secret ID"]}
             self.tokens[token := f"login-{len(self.logins)}"] = self.now(), self.now()

@@ -8,6 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.pem import read_pem
@@ -24,6 +25,8 @@ REFUSED = (400, 401, FORBIDDEN)
 LOGIN_PAUSE_S = 5.0
 """A token younger than this is refused for its policies: another login would not help."""
 RENEWAL_MIN_S, RENEWAL_MAX_S = 1.0, 60.0
+FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S = 1.0, 15.0
+"""After a login that has failed for another cause than its credentials."""
 USERS_KEPT_MAX = 16
 
 RefusalsByUser = BoundedCache[tuple[str, ...], Refusals]
@@ -44,6 +47,7 @@ class VaultAPI:
         self._logged_in_at = float("-inf")
         self._logging_in = asyncio.Lock()
         self._refusals = refusals
+        self._failures, self._failure, self._retry_at = 0, "", float("-inf")
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
         """Status and text of a GET; with a status of `absent` the text is empty."""
@@ -102,28 +106,34 @@ class VaultAPI:
                 path, body = await self._env.blocking(lambda: method.login(lambda file: read_pem(file, read)))
             except ValueError as error:
                 raise RPCError(f"Vault: login by {method.type}: {error}") from None
-            text = await self._post_login(method.type, path, body)
-            token = _part("auth", path, text).get("client_token")
-            if not isinstance(token, str) or not token:
-                raise RPCError(f"Vault: the answer of {path} has no token")
+            token = await self._post_login(method.type, path, body)
             self._token, self._logged_in_at = token, self._env.clock.monotonic()
 
     async def _post_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
-        """The answer to a login, unless so many were refused that this one might lock the role."""
+        """A new token, unless a login has just failed, or so many were refused that this one might lock the role."""
         body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
         user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
         refusals = self._refusals.use(user) or self._refusals.put(user, Refusals(kind))
         if (wait_s := refusals.wait_s(body, now())) > 0:
             raise RPCError(f"this login is not sent for another {math.ceil(wait_s)} s, after: {refusals.reason}")
-        status, answer = await self._send("POST", path, body, "")
+        if now() < self._retry_at:
+            raise RPCError(self._failure)
+        status = 0
         try:
-            text = self._text(f"POST {path}", status, answer)
+            status, answer = await self._send("POST", path, body, "")
+            token = _part("auth", path, self._text(f"POST {path}", status, answer)).get("client_token")
+            if not isinstance(token, str) or not token:
+                raise RPCError(f"Vault: the answer of {path} has no token")
         except RPCError as error:
             if status in REFUSED:
                 refusals.add(body, str(error), now())
+            else:
+                self._retry_at = now() + backoff_s(self._failures, FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S)
+                self._failures, self._failure = self._failures + 1, str(error)
             raise
         refusals.accept(body)
-        return text
+        self._failures = 0
+        return token
 
     async def _send(self, method: str, path: str, body: bytes, token: str) -> tuple[int, bytes]:
         given = self.settings
