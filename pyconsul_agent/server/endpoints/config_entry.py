@@ -49,6 +49,7 @@ from pyconsul_agent.structs.config_requests import (
     ServiceConfigResponse,
 )
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry, ServiceSplitterConfigEntry
+from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
@@ -159,7 +160,7 @@ class ConfigEntries(StoreFamily):
         self._require_stored(given)
         entry: Any = checked(given, self._gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
-            _check_subsets(entry)  # compat: 1.10 stores any filter, and the subset then has no instances
+            _check_subsets(entry)  # compat: 1.10 stores any filter and 1.16 any that parses; it then finds nothing
         if kind_of(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.server.ca.key_pair import check_key_pair
 
@@ -230,13 +231,13 @@ class ConfigEntries(StoreFamily):
 
 
 def _check_subsets(entry: ServiceResolverConfigEntry) -> None:
-    """Raises RPCError for a filter that cannot be parsed."""
-    from pyconsul_agent.query.bexpr.expression import parse_filter
+    """Raises RPCError for a filter that no query for instances would take."""
+    from pyconsul_agent.query.bexpr.expression import compile_filter
 
     for name, subset in sorted((entry.subsets or {}).items()):
         try:
             if subset.filter:
-                parse_filter(subset.filter)
+                compile_filter(subset.filter, CheckServiceNode)
         except ValueError as error:
             raise RPCError(f"Filter for subset {quote(name)} is not a valid expression: {error}") from None
 

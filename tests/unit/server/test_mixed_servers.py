@@ -84,8 +84,11 @@ def test_a_change_of_proxy_defaults_is_validated_by_the_logged_protocol_if_there
 
 
 @pytest.mark.parametrize("presented", [DEFAULT, REFERENCE], ids=["default", "reference"])
-async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(presented):
-    resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": "Service.Meta.v = 2"}}}
+@pytest.mark.parametrize(
+    "text", ["Service.Meta.v = 2", "ServiceMeta.v == 2", "Service.Port == http", 'Service.ID matches "("']
+)
+async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(presented, text):
+    resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": text}}}
     with pytest.raises(RPCError, match='Filter for subset "new" is not a valid expression'):
         await Leader(presented).write(entry_of(resolver))
 
