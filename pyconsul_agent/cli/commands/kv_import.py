@@ -14,7 +14,7 @@ from pyconsul_agent.api.kv_calls import fits_a_path, read_any_key, write_any_key
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.kv import Pair, data_of
 from pyconsul_agent.cli.diffs import difference, printable
-from pyconsul_agent.cli.failures import at_most, failing
+from pyconsul_agent.cli.failures import Failure, at_most, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.terminal import Progress
@@ -63,12 +63,24 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     # On a terminal the lines that follow say how far it is.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
     with progress:
-        for key, entry in keyed:
-            # compat: for a key that no path reaches, Consul writes another key, or none.
-            api.perform(f"Error! Failed writing data for key {key}", _write(key, entry))
+        for written, (key, entry) in enumerate(keyed):
+            try:
+                api.body(_write(key, entry))  # compat: for a key that no path reaches, Consul writes another, or none
+            except APIError as error:
+                rest = f"\n{_incomplete(written, len(keyed), error)}" if written else ""
+                raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None
             context.say(f"Imported: {key}")
             progress.add(1)
     return 0
+
+
+def _incomplete(written: int, total: int, error: APIError) -> str:
+    """The state in which a failed write leaves an import. Only a refusal shows that the write has had no effect."""
+    outcome = "was not" if 400 <= error.status < 500 else "may have been"
+    return (
+        f"The import is incomplete: {written} of {total} keys were written, and this one {outcome}. "
+        "Repeating it writes all keys."
+    )
 
 
 def _write(key: str, entry: Entry) -> Call[object]:

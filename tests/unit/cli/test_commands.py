@@ -326,6 +326,19 @@ def test_what_cannot_be_imported_is_refused_by_its_cause(text, error):
     assert err.startswith(error)
 
 
+@pytest.mark.parametrize(("status", "doubt"), [(403, "was not"), (413, "was not"), (500, "may have been")])
+def test_an_import_that_stops_halfway_says_what_it_has_left(status, doubt):
+    def answer(method, target, *_):
+        return (status, b"no") if target == "/v1/kv/b" else (200, True)
+
+    code, out, err, _ = ask(["kv", "import", '[{"key": "a"}, {"key": "b"}, {"key": "c"}]'], answer)
+    assert (code, out) == (1, "Imported: a\n")
+    assert err.splitlines() == [
+        f"Error! Failed writing data for key b: Unexpected response code: {status} (no)",
+        f"The import is incomplete: 1 of 3 keys were written, and this one {doubt}. Repeating it writes all keys.",
+    ]
+
+
 def test_an_import_names_the_entry_of_a_wrong_type():
     code, _, err, written = imported('[{"key": "a"}, {"key": "b", "flags": "7"}]')
     assert (code, written) == (1, [])
