@@ -54,8 +54,8 @@ class Candidate:
 
     @property
     def forwardable(self) -> bool:
-        """Whether others can reach it through a router."""
-        return not (self.given.is_loopback or self.ip.is_loopback or self.ip.is_link_local)
+        """Whether others can reach it through a router. Routed hosts have such addresses on the loopback interface."""
+        return not (self.ip.is_loopback or self.ip.is_link_local)
 
 
 def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
@@ -176,7 +176,7 @@ def _matches(each: Candidate, selector: str, pattern: str) -> bool:
             raise Refused(f"unable to parse {quote(pattern)} as a network") from None
     if selector == "rfc" and pattern in NETWORKS:
         return each.is_in(NETWORKS[pattern])
-    if selector == "flags":
+    if selector in ("flag", "flags"):
         return all(_has_flag(each, flag) for flag in pattern.lower().split("|"))
     raise Refused(f"unsupported selector {quote(selector)} {quote(pattern)}")
 
@@ -227,8 +227,15 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
         name = selector.strip().lstrip("+-").lower()
         if name not in _ORDERS:
             raise Refused(f"unsupported sort clause {quote(selector)}")
-        result.sort(key=_ORDERS[name], reverse=selector.strip().startswith("-"))
+        ordered = sorted(result, key=_ORDERS[name], reverse=selector.strip().startswith("-"))
+        result = _within_families(result, ordered) if name == "size" else ordered
     return result
+
+
+def _within_families(before: list[Candidate], ordered: list[Candidate]) -> list[Candidate]:
+    """`ordered`, but IPv4 and IPv6 keep the places that they had: go-sockaddr does not compare their sizes."""
+    families = {version: iter([each for each in ordered if each.ip.version == version]) for version in (4, 6)}
+    return [next(families[each.ip.version]) for each in before]
 
 
 def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:

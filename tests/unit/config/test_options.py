@@ -293,10 +293,26 @@ TEMPLATES = [
     ('{{ GetAllInterfaces | include "name" "^br" | limit 1 | math "address" "-2" | attr "address" }}', "10.9.0.3"),
     ('{{ GetAllInterfaces | exclude "flags" "forwardable" | join "address" " " }}', "127.0.0.1"),
 ]
+ROUTED = [("10.7.0.1", 32), ("fd00::5", 64)]
 BRIDGE = [
     InterfaceAddress("br0", "10.9.0.5", is_loopback=False, prefix_length=24),
     InterfaceAddress("br0", "10.8.0.5", is_loopback=False, prefix_length=16),
 ]
+
+
+@pytest.mark.parametrize(
+    ("template", "text"),
+    [
+        ('{{ GetInterfaceIP "lo" }}', "10.7.0.1"),
+        ("{{ GetPrivateIPs }}", "10.7.0.1 fd00::5"),
+        ('{{ GetAllInterfaces | include "flag" "forwardable" | attr "address" }}', "10.7.0.1"),
+        ('{{ GetPrivateInterfaces | sort "size" | attr "address" }}', "10.7.0.1"),
+        ('{{ GetPrivateInterfaces | sort "-size" | attr "address" }}', "10.7.0.1"),
+    ],
+)
+def test_templates_on_a_routed_host_with_both_families_on_its_loopback_interface(template, text):
+    routed = [InterfaceAddress("lo", ip, is_loopback=True, prefix_length=bits) for ip, bits in ROUTED]
+    assert expand(template, [LOOPBACK, *routed]) == text
 
 
 def test_the_fault_of_a_template_in_bind_addr_is_named():
