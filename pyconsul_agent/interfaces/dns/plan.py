@@ -229,6 +229,8 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
 def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
     """`[_tcp.][<kind>][.<dc>[.dc]]`, which is what remains of a name of ours without its service, node or query."""
     later = config.presented.dns_later_names
+    if config.presented.named_ports:
+        labels = _without_port(labels)
     if labels[:1] == ["_tcp"]:
         labels = labels[1:]
     if labels and (labels[0] in (LATER_KINDS if later else KINDS) or labels[0] in PLACES):
@@ -236,6 +238,12 @@ def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
     if later and labels[-1:] == ["dc"]:
         labels = labels[:-1]
     return None if len(labels) > 1 else Branch("".join(labels) or config.datacenter)
+
+
+def _without_port(labels: list[str]) -> list[str]:
+    """The labels without the `[<name>.]port` that stands last, or before `<dc>.dc`."""
+    end = len(labels) - (2 if labels[-1:] == ["dc"] else 0)
+    return labels[: max(end - 2, 0)] + labels[end:] if end > 0 and labels[end - 1] == "port" else labels
 
 
 def _take_qualifier(labels: list[str], word: str) -> str:

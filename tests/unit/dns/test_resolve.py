@@ -7,6 +7,7 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceAddress, Weights
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
+from pyconsul_agent.version import DEFAULT
 from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A
 
 CONFIG = DNSConfig(alt_domain="alt.consul.", translate_wan_addresses=True)
@@ -52,6 +53,23 @@ ABSENT = plans.Absent()
 )
 def test_a_name_leads_to_its_plan(name, type_, expected):
     assert plans.plan(name, type_, CONFIG) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "datacenter"),
+    [
+        ("web.service.admin.port", "dc1"),
+        ("_web._tcp.service.admin.port", "dc1"),
+        ("web.service.dc1.admin.port", "dc1"),
+        ("web.service.admin.port.dc2.dc", "dc2"),
+    ],
+)
+def test_every_name_above_that_of_a_named_port_exists(name, datacenter):
+    config, labels = DNSConfig(presented=DEFAULT), name.split(".")
+    assert plans.plan(f"{name}.consul.", SRV, config) == Service("web", "", datacenter, port="admin")
+    for at in range(1, len(labels)):
+        above = plans.plan(".".join([*labels[at:], "consul."]), A, config)
+        assert above in (plans.Branch("dc1"), plans.Branch(datacenter)), labels[at:]
 
 
 def test_with_recursors_foreign_names_and_ds_of_the_zone_are_passed_on():
