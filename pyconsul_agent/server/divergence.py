@@ -31,10 +31,10 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
         found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")
     if not theirs.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
         found.append(f"{who} and lacks virtual IPs, which this cluster has: upgrade or remove it")
-    wildcard = store.tables.gateway_services.first("service", WILDCARD.encode())
-    if wildcard is not None and not theirs.later_commands:
+    if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
+        covered = "services by the order of writes" if theirs.later_commands else "every service, in the mesh or not"
         found.append(
-            f"{who}: there the wildcard of gateway {wildcard.gateway.name} covers every service, in the mesh or not: "
+            f"{who}: there the wildcard of gateway {wildcard.gateway.name} covers {covered}: "
             "name the services in its entry"
         )
     return found

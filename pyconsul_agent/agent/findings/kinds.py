@@ -83,7 +83,7 @@ KINDS: Mapping[str, Kind] = {
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(
         'See "Mixed servers" in the manual\'s page "Differences from Consul".',
-        public="The servers hold different states, or may come to; `troubleshoot` on a server says why.",
+        public="The servers hold different states, or may come to; `troubleshoot` on the reporting server says why.",
     ),
     "check-unattended": Kind(
         'Enable `external_checks` on an agent and mark the node with "external-node": "true", or remove the check.',

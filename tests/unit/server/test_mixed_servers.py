@@ -276,12 +276,12 @@ def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
     assert findings(state, servers=()) == ()
 
 
-def test_the_wildcard_of_an_ingress_gateway_is_named_beside_1_10():
+def test_the_wildcard_of_an_ingress_gateway_is_named_beside_either_version():
     state = Follower()
     state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
-    for build, count in (((1, 10, 11), 1), ((1, 16, 4), 0)):
+    for build, covered in (((1, 10, 11), "every service"), ((1, 16, 4), "services by the order of writes")):
         lines = findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
-        assert sum("the wildcard of gateway in covers every service" in line for line in lines) == count
+        assert sum(f"the wildcard of gateway in covers {covered}" in line for line in lines) == 1
 
 
 def test_the_wildcard_of_a_terminating_gateway_is_named_once_it_holds_virtual_ips():
