@@ -14,7 +14,7 @@ from pathlib import Path
 from conformance.differences.agents import Agent, Program, configuration, prepare
 from conformance.differences.caller import Caller
 from conformance.differences.compare import Difference, compare
-from conformance.differences.families import NODES
+from conformance.differences.families import KINDS, NODES
 from conformance.differences.messages import SNAPSHOT, Json, Reply, Request
 from conformance.differences.watchers import REFRESHED, Watchers
 from tests.support.waiting import until
@@ -60,6 +60,15 @@ class Side:
         self.empty = b""
         """The snapshot at which every sequence begins."""
 
+    def delete_entries(self) -> bool:
+        """Delete the config entries; False if some remain because they need one another."""
+        for _ in KINDS:
+            listed = [json.loads(self.server.http("GET", f"/v1/config/{kind}").body) or [] for kind in KINDS]
+            paths = [f"/v1/config/{each['Kind']}/{each.get('Name', 'mesh')}" for kind in listed for each in kind]
+            if {self.server.http("DELETE", path).status for path in reversed(paths)} <= {200}:
+                return True
+        return False
+
     def restore(self) -> None:
         """Return to the empty state."""
         for what in ("service", "check"):
@@ -92,6 +101,9 @@ class Pair:
             side.server.address.encode() not in side.server.http("GET", "/v1/status/leader").body
             for side in self._writers
         ):
+            self.close()
+        # The proxies of a 1.16.4 server learn that an entry is gone from its deletion, but not from a restore.
+        if self.setup.grpc and not all(side.delete_entries() for side in self._writers):
             self.close()
         if not self.sides:
             self._start()
