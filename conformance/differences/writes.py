@@ -79,10 +79,14 @@ class Writer(StateWriter):
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def entry(self) -> Request:
-        """Proxies get no timeout from a resolver, which ours also apply to a router's routes (docs/guides/envoy.md)."""
+        """Without two members at which proxies differ as docs/guides/envoy.md says.
+
+        Ours also apply a resolver's timeout to a router's routes, and serve no `Destination`.
+        """
         step = super().entry()
         if self.family == "envoy" and step.body:
             step.body.pop("RequestTimeout", None)
+            step.body.pop("Destination", None)
         return step
 
     def local_check(self) -> Request:
