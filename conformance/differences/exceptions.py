@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl
 
 from conformance.differences.compare import Difference
 from conformance.differences.messages import SNAPSHOT, Json, Request
-from pyconsul_agent.state.mixed_servers import OVERLOOKED_CAS
+from pyconsul_agent.state.mixed_servers import MISSPELLED_ENTRY, OVERLOOKED_CAS
 
 EXCEPTIONS_MAX = 15
 Steps = Sequence[Request]
@@ -317,11 +317,12 @@ EXCEPTIONS = [
         ),
         Case(
             r"^status: 200 for (500|409) .*Missing service registration|^(state|answer): .*(Services|rows)$"
-            r"|^status: (500 for 200|200 for 500) .*discovery chain",
+            r"|^status: (500 for 200|200 for 500) .*(discovery chain|service does not have)",
             r'/v1/catalog/deregister |"Verb": "delete|/v1/config',
             _has_two_spellings,
         ),
         Case(r"^text: (discovery chain|service does not have)", r"/v1/config", _has_two_spellings),
+        Case(r"^state: ", r"/v1/config", lambda found, _: MISSPELLED_ENTRY in found.diagnosis),
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
     Documented(
