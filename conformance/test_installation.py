@@ -22,6 +22,7 @@ from tests.support.downloads import run_download
 from tests.support.environments import newest
 from tests.support.processes import ROOT
 from tests.support.programs import program
+from tests.support.tiers import in_full
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.heavy
@@ -169,7 +170,7 @@ def test_the_wheel_serves_projects_with_either_client_library_and_without_depend
     must([python, "-c", WITH_AN_AGENT, alone, clone / "tests" / "support" / "client_alone.py"], tmp_path)
 
 
-@pytest.mark.parametrize("variant", ["newest", "floors", "not-linux"])
+@pytest.mark.parametrize("variant", ["newest", *(in_full(name, id=name) for name in ("floors", "not-linux"))])
 def test_the_package_works_with_its_extras(variant, clone, tmp_path):
     """On conda-forge's newest Python from wheels alone; with the oldest versions that pyproject.toml allows; without
     the calls that only Linux has, with 127.0.0.1 alone and 256 descriptors.

@@ -10,6 +10,7 @@ from conformance.dns.replies import intended
 from pyconsul_agent.env import shortcuts
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 from tests.support.processes import OURS
+from tests.support.tiers import in_full
 
 FOLDERS = {CONSUL_VERSION: CASES, LATER_VERSION: LATER_CASES}
 LATER_IN_CI = ("addr-names", "domain-alt", "zone-apex")
@@ -24,7 +25,7 @@ RECORDINGS = [
 ]
 
 
-@pytest.mark.parametrize("switch", ["1", "0"], ids=["shortcuts", "general"])
+@pytest.mark.parametrize("switch", [pytest.param("1", id="shortcuts"), in_full("0", id="general")])
 @pytest.mark.parametrize(("version", "name"), RECORDINGS)
 def test_processes_answer_as_recorded(version, name, switch, monkeypatch):
     monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)

@@ -8,12 +8,20 @@ from conformance.gossip.serf import serf
 from conformance.gossip.upgrade import upgrade, verify_matrix
 from conformance.gossip.wan import wan
 from tests.support.programs import program
+from tests.support.tiers import in_ci, in_full
 
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.parametrize("key", ["", KEY], ids=["plain", "encrypted"])
-@pytest.mark.parametrize("pool", [wan, lan])
+@pytest.mark.parametrize(
+    ("pool", "key"),
+    [
+        in_ci(lan, KEY, id="lan-encrypted"),
+        in_ci(wan, "", id="wan-plain"),
+        in_full(lan, "", id="lan-plain"),
+        in_full(wan, KEY, id="wan-encrypted"),
+    ],
+)
 def test_both_makes_share_a_pool(pool, key, real, net):
     pool(real, net, key)
 

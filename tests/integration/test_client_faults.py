@@ -95,7 +95,10 @@ BLOCKS = (lock, semaphore, registered)
 KINDS = (read, watch, *WRITES, *BLOCKS)
 FAULTS = (*REFUSALS, *DAMAGES, PAUSED, CANCELLED)
 TABLE = [
-    *itertools.product(KINDS, ("asyncio", "blocking"), FAULTS),
+    *(  # a semaphore's runs are the longest, and its two transports differ only in code that a lock uses too
+        pytest.param(*row, marks=[pytest.mark.long] if row[:2] == (semaphore, "blocking") else [])
+        for row in itertools.product(KINDS, ("asyncio", "blocking"), FAULTS)
+    ),
     *itertools.product(KINDS, ["embedded"], [CANCELLED]),  # it has no connection; without a leader see below
 ]
 

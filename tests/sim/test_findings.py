@@ -14,6 +14,7 @@ from pyconsul_agent.version import VERSION
 from tests.support.acl_cluster import rule
 from tests.support.certificates import DAY, Authority, p256_key
 from tests.support.secured_cluster import authority, simulate
+from tests.support.tiers import in_full
 
 NAMED_WITHIN_S = 30.0
 DAY_S = 86_400
@@ -407,7 +408,8 @@ def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
     simulate(scenario, names=("s1", "s2", "s3", "c1"))
 
 
-def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts(monkeypatch):
+@pytest.mark.parametrize("calm_s", [pytest.param(90, id="16-minutes"), in_full(420, id="an-hour")])
+def test_a_healthy_cluster_has_no_finding_but_for_its_restarts(calm_s, monkeypatch):
     """Raft and gossip send less often than by default: their idle packets would take minutes to simulate."""
     monkeypatch.setattr(replication, "HEARTBEAT_S", 1.0)
 
@@ -424,7 +426,7 @@ def test_a_healthy_cluster_has_no_finding_in_an_hour_but_for_its_restarts(monkey
             await site.restart(name)
             await asyncio.sleep(30)
             ledgers[:] = [node.agent._findings._ledger for node in site.nodes.values()]
-            await calm(420)  # 8 times 450 s
+            await calm(calm_s)
 
     simulate(
         scenario, names=("s1", "s2", "s3", "c1"), performance={"raft_multiplier": 10},

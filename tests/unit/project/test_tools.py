@@ -39,7 +39,7 @@ def test_the_site_builds_without_a_dead_link():
         succeeds(sys.executable, "scripts/site")
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_a_newer_python_passes_what_depends_on_its_asyncio():
     if not (found := newest()):
         pytest.skip("this machine has no newer Python")

@@ -9,6 +9,7 @@ from tests.support.gossip.day import PoolDay
 from tests.support.gossip.faults import run_faults
 from tests.support.gossip.fuzz import FuzzReport, GossipFuzzer
 from tests.support.gossip.pool import PoolWorld, lan_without_compression
+from tests.support.tiers import seeds
 
 
 def test_a_join_and_a_death_are_known_by_a_pool_of_a_hundred_in_time():
@@ -37,7 +38,7 @@ def test_with_loss_and_a_sick_member_nobody_healthy_fails_and_the_dead_are_seen(
     assert not report.broken(), report.text()
 
 
-@pytest.mark.parametrize("seed", range(1, 21))
+@pytest.mark.parametrize("seed", [*range(1, 7), *seeds(range(7, 21), pytest.mark.long, long=0)])
 def test_after_mixed_faults_all_that_live_agree(seed):
     outcome = run_faults(seed)
     assert not outcome.failure, "\n".join(outcome.done)
