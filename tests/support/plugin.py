@@ -26,6 +26,8 @@ from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
 TOGETHER = re.compile(r"cli/test_recordings.py::\w+\[\w+|test_the_interface\[\w+|test_(matrix|tutorials|vectors).py")
+CONTAINERS = re.compile(r"conformance/containers/|_in_containers$|test_py_consul_suite.py")
+"""The tests marked `docker`. They share the engine's names and networks, so one worker runs them all."""
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -50,6 +52,8 @@ class Scheduling(LoadScopeScheduling):
     """Tests that share agents or build on one another go to one worker. pytest 9.2 ignores `xdist_group`."""
 
     def _split_scope(self, nodeid: str) -> str:
+        if CONTAINERS.search(nodeid):
+            return "containers"
         return found[0] if (found := TOGETHER.search(nodeid)) else nodeid
 
     def remove_node(self, node: Any) -> str | None:
@@ -84,6 +88,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("docker"):
+        assert CONTAINERS.search(item.nodeid), "the scheduler knows a test only by its name: add it to CONTAINERS"
         network.go_online()
     else:
         network.go_offline()
