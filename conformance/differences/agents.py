@@ -106,9 +106,9 @@ class Agent:
         try:
             self._connection.request(method, path, data or None, {"X-Consul-Token": token} if token else {})
             return receive(self._connection)
-        except OSError:
+        except OSError as error:
             self._connection.close()
-            raise
+            raise OSError(f"{self.address}: {method} {path}: {error!r}") from error
 
     def datagram(self, question: bytes) -> bytes:
         with socket.socket(type=socket.SOCK_DGRAM) as udp:
