@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from conformance.differences.caller import Caller
-from conformance.differences.messages import AGENT_IDS, ROOT, Json, Reply, Request
+from conformance.differences.messages import AGENT_IDS, ROOT, SNAPSHOT, Json, Reply, Request
 from conformance.differences.xds_stream import Stream
-from tests.support.processes import DNS_PORT, HTTP_PORT, AgentProcess, words_of
+from tests.support.processes import DNS_PORT, HTTP_PORT, OURS, AgentProcess, words_of
 from tests.support.waiting import wait_for
 
 LATER, EARLIER = "1.16.4", "1.10.11"
@@ -81,11 +81,15 @@ def receive(connection: HTTPConnection) -> Reply:
         raise OSError(repr(error)) from error
 
 
+class ConsulDeadlock(OSError):
+    """A restore that Consul never answers: 1.16.4 takes two locks in the other order than a new subscription does."""
+
+
 class Agent:
     """A running agent; a `Line` that keeps its HTTP connection."""
 
     def __init__(self, program: Program, name: str, address: str, folder: Path, config: Json) -> None:
-        self.name, self.address = name, address
+        self.name, self.address, self._is_ours = name, address, program.words == OURS
         file = folder / f"{address}.json"
         file.write_text(json.dumps(config))
         words = words_of(program.words, name, address, folder / address, f"-config-file={file}")
@@ -108,7 +112,8 @@ class Agent:
             return receive(self._connection)
         except OSError as error:
             self._connection.close()
-            raise OSError(f"{self.address}: {method} {path}: {error!r}") from error
+            is_deadlock = isinstance(error, TimeoutError) and (method, path) == ("PUT", SNAPSHOT) and not self._is_ours
+            raise (ConsulDeadlock if is_deadlock else OSError)(f"{self.address}: {method} {path}: {error!r}") from error
 
     def datagram(self, question: bytes) -> bytes:
         with socket.socket(type=socket.SOCK_DGRAM) as udp:

@@ -24,6 +24,7 @@ class Difference:
     | harm | |
     |---|---|
     | crash | an agent ended or hung |
+    | deadlock | Consul hung in a restore, which is only counted |
     | state | the stored rows differ |
     | status | a write has another status |
     | answer | another answer from equal rows |

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from conformance.differences.agents import Agent, Program, configuration, prepare
+from conformance.differences.agents import Agent, ConsulDeadlock, Program, configuration, prepare
 from conformance.differences.caller import Caller
 from conformance.differences.compare import Difference, compare
 from conformance.differences.families import KINDS, NODES
@@ -87,6 +87,8 @@ class Pair:
         self._agents: list[Agent] = []
         self._folder: Path | None = None
         self._marks = 0
+        self.deadlocks = 0
+        """How often Consul was started again because it hung in a restore."""
         self._before: dict[Request, Reply] = {}
 
     @property
@@ -96,7 +98,15 @@ class Pair:
     # --- the agents -----------------------------------------------------------------------------------------------
 
     def reset(self) -> None:
-        """Bring running agents to the empty state. Raises OSError."""
+        """Bring running agents to the empty state, or else start new ones. Raises OSError."""
+        try:
+            self._reset()
+        except ConsulDeadlock:
+            self.deadlocks += 1
+            self.close()
+            self._reset()
+
+    def _reset(self) -> None:
         if any(
             side.server.address.encode() not in side.server.http("GET", "/v1/status/leader").body
             for side in self._writers
@@ -186,6 +196,10 @@ class Pair:
                 if at >= begin:
                     known, seen = seen, self._look(reads, watch_s, seen)
                     yield compare(replies[0], replies[-1], None) + [each for each in seen if each not in known]
+        except ConsulDeadlock:
+            self.deadlocks += 1
+            self.close()
+            yield [Difference("deadlock", "", "", "")]
         except OSError as error:
             logs = [
                 f"{agent.address} runs: {agent.process.runs}, {agent.process.log()[-300:]}" for agent in self._agents

@@ -55,11 +55,13 @@ class Search:
 
     def run(self, steps: list[Request], reads: Sequence[Request]) -> list[Finding]:
         """One finding for each kind of difference that repeats and that the manual does not explain."""
+        deadlocks = self._pair.deadlocks
         self._pair.reset()  # agents that do not start are an error, not a finding
         findings: dict[str, Finding] = {}
         for noted in list(self._noted(steps, reads)):
             if noted.difference.kind not in findings and (finding := self._examined(noted)):
                 findings[noted.difference.kind] = finding
+        self.counts += Counter({"restores in which Consul hung": self._pair.deadlocks - deadlocks})
         return list(findings.values())
 
     def _noted(self, steps: list[Request], reads: Sequence[Request]) -> Iterator[Finding]:
@@ -69,7 +71,7 @@ class Search:
             for at, found in enumerate(self._pair.play(steps, reads, WATCH_S, begin), begin):
                 self.counts["writes"] += 1
                 begin, so_far = at + 1, steps[: at + 1]
-                causes = [each for each in found if each.harm in ("crash", "status")]
+                causes = [each for each in found if each.harm in ("crash", "deadlock", "status")]
                 causes = causes or [each for each in found if each.harm in GRAVE]
                 open_ones = self._open(causes or found, so_far)
                 yield from (Finding(each, so_far) for each in (open_ones[:1] if causes else open_ones))
@@ -82,7 +84,7 @@ class Search:
         self.counts.update({f"{each.page}: {each.line}" for one in found if (each := explanation(one, steps))})
         if any(each.harm == "shared" for each in found):
             self.counts["writes that a blocking query or cache of both misses"] += 1
-        return [each for each in unexplained(found, steps) if each.harm != "shared"]
+        return [each for each in unexplained(found, steps) if each.harm not in ("shared", "deadlock")]
 
     def _examined(self, noted: Finding) -> Finding | None:
         first, steps = noted.difference, noted.steps
