@@ -79,14 +79,14 @@ class Writer(StateWriter):
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def entry(self) -> Request:
-        """Without two members at which proxies differ as docs/guides/envoy.md says.
+        """Without three members at which proxies differ as docs/guides/envoy.md says.
 
-        Ours also apply a resolver's timeout to a router's routes, and serve no `Destination`.
+        Ours also apply a resolver's timeout to a router's routes, and have neither transparent mode nor `Destination`.
         """
         step = super().entry()
         if self.family == "envoy" and step.body:
-            step.body.pop("RequestTimeout", None)
-            step.body.pop("Destination", None)
+            for name in ("RequestTimeout", "Mode", "Destination"):
+                step.body.pop(name, None)
         return step
 
     def local_check(self) -> Request:
