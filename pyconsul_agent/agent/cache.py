@@ -344,7 +344,10 @@ class Cache:
                 self._stream_at = self._clock.monotonic() + STREAM_RETRY_S
             except (RPCError, DecodeError) as error:
                 failures += 1
-                if isinstance(error, GRPCError) and error.status == Status.ABORTED:
+                status = error.status if isinstance(error, GRPCError) else None
+                if status == Status.UNKNOWN and not entry.valid:
+                    return  # a refusal, such as of the datacenter: the caller waits, and a call tells it why
+                if status == Status.ABORTED:
                     view.reset()
                 elif entry.lost_contact_at is None:
                     self._log.debug("Subscription lost", service=request.service_name, error=str(error))

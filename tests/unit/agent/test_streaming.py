@@ -218,6 +218,14 @@ async def test_without_any_server_the_call_says_so(agent):
 
 
 @with_agent
+async def test_a_refused_first_subscription_gives_way_to_a_call_at_once(agent):
+    agent.error, began = RPCError("No path to datacenter"), asyncio.get_running_loop().time()
+    with pytest.raises(RPCError, match="No path to datacenter"):
+        await agent.get(datacenter="dc2")
+    assert asyncio.get_running_loop().time() - began < 0.05
+
+
+@with_agent
 async def test_ingress_and_near_are_no_subscriptions(agent):
     agent.write(register("web"))
     assert (await agent.get(ingress=True))[2] == 0
