@@ -58,7 +58,8 @@ class ProxyReads:
         self._log = log
         self._watches: dict[Hashable, tuple[Answer[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
-        self._asked: set[Hashable] = set()
+        self._asked: dict[Hashable, bool] = {}
+        """The questions of this round, each with whether the snapshot has to wait for its answer."""
 
     async def close(self) -> None:
         """End every watch."""
@@ -67,17 +68,19 @@ class ProxyReads:
     @contextmanager
     def round(self) -> Iterator[None]:
         """Ask for everything that is needed now."""
-        self._asked = set()
+        self._asked = {}
         yield
         for key in [key for key in self._watches if key not in self._asked]:
             self._watches.pop(key)[1].cancel()
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing that was asked in this round is pending."""
-        return not any(self._watches[key][0].is_pending for key in self._asked)
+        """Whether nothing that is needed in this round is pending."""
+        return not any(is_needed and self._watches[key][0].is_pending for key, is_needed in self._asked.items())
 
-    def cached(self, what: str, kind: Kind[RequestT, ReplyT], asked: RequestT) -> Answer[ReplyT]:
+    def cached(
+        self, what: str, kind: Kind[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
+    ) -> Answer[ReplyT]:
         """The answer to a request that the cache keeps up to date. `what` names it in the log."""
 
         async def after(last: ReplyT | None) -> ReplyT:
@@ -86,11 +89,13 @@ class ProxyReads:
             index = 0 if last is None or not kind.refreshed else max(last.index, 1)
             return (await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=WAIT))).value
 
-        return self.follow(key_of(kind, asked), what, after)
+        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed)
 
-    def follow(self, key: Hashable, what: str, after: Callable[[T | None], Awaitable[T]]) -> Answer[T]:
+    def follow(
+        self, key: Hashable, what: str, after: Callable[[T | None], Awaitable[T]], *, is_needed: bool = True
+    ) -> Answer[T]:
         """The latest result of `after`, which is called again and again with its previous result."""
-        self._asked.add(key)
+        self._asked[key] = is_needed or self._asked.get(key, False)
         if key not in self._watches:
             answer: Answer[T] = Answer()
             task = self._tasks.start_task(self._run(answer, what, after), f"proxy {self._proxy_id}: {what}")

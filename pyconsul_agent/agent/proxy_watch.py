@@ -27,7 +27,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.xds import ingress
-from pyconsul_agent.xds.clusters import PREPARED_QUERY
+from pyconsul_agent.xds.clusters import PREPARED_QUERY, needs_no_failover
 from pyconsul_agent.xds.outbound import query_chain, upstream_id
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import Destination, ExternalService, Instances, ProxySnapshot, ResolvedUpstream
@@ -192,13 +192,20 @@ class ProxyWatch:
 
     def _instances(self, requests: dict[str, ServiceSpecificRequest]) -> Instances | None:
         """None while some are pending."""
+        known = self._known_instances(requests, is_needed=True)
+        return known if len(known) == len(requests) else None
+
+    def _known_instances(self, requests: dict[str, ServiceSpecificRequest], *, is_needed: bool) -> Instances:
+        """Those that are not pending."""
         answers = {
-            key: self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked)
+            key: self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked, is_needed=is_needed)
             for key, asked in requests.items()
         }
-        if any(each.is_pending for each in answers.values()):
-            return None
-        return {key: (each.value.nodes if each.value else None) or () for key, each in answers.items()}
+        return {
+            key: (each.value.nodes if each.value else None) or ()
+            for key, each in answers.items()
+            if not each.is_pending
+        }
 
     def _upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
         found = []
@@ -232,7 +239,11 @@ class ProxyWatch:
         if reply is None or reply.chain is None:
             return None
         targets = reply.chain.targets or {}
-        instances = self._instances({key: self._instances_of(each) for key, each in targets.items() if not each.peer})
+        requests = {key: self._instances_of(each) for key, each in targets.items() if not each.peer}
+        known = self._known_instances(requests, is_needed=False)
+        if len(known) == len(requests) or needs_no_failover(reply.chain, known, self._here):
+            return ResolvedUpstream(upstream, reply.chain, known)
+        instances = self._instances(requests)  # the snapshot waits for them
         return None if instances is None else ResolvedUpstream(upstream, reply.chain, instances)
 
     def _instances_of(self, target: DiscoveryTarget) -> ServiceSpecificRequest:

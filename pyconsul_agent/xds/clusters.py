@@ -14,7 +14,7 @@ from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, tls
 from pyconsul_agent.xds.settings import Settings
-from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
+from pyconsul_agent.xds.snapshot import Instances, ProxySnapshot, ResolvedUpstream
 
 PREPARED_QUERY = "prepared_query"
 WEIGHT_MAX = 128
@@ -115,6 +115,17 @@ def endpoints(
     ]
     policy = {"overprovisioning_factor": OVERPROVISIONING} if len(groups) > 1 else None
     return {"cluster_name": cluster_name(resolved.chain, node), "endpoints": groups, "policy": policy}
+
+
+def needs_no_failover(chain: CompiledDiscoveryChain, known: Instances, datacenter: str) -> bool:
+    """Whether each resolver has a healthy endpoint of its own, or else knows the instances of all its targets."""
+
+    def is_served(own: DiscoveryTarget, *others: DiscoveryTarget) -> bool:
+        rows = _of(own, known.get(own.id, ()), datacenter, lambda _: None)  # `endpoints` reports what is left out
+        is_healthy = any(row["health_status"] == "HEALTHY" for row in rows)
+        return is_healthy or all(each.peer or each.id in known for each in (own, *others))
+
+    return all(is_served(*_targets(chain, node)) for node in (chain.nodes or {}).values() if node.resolver is not None)
 
 
 def _of(

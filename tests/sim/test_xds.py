@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.config import build
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
@@ -114,6 +115,31 @@ def test_broken_upstreams_hold_up_neither_other_upstreams_nor_intentions():
             assert stream.held == {}
         for words in ("connect_timeout_ms must be a number", "envoy_public_listener_json: name must be set"):
             assert sum(words in line for line in site.log) == 1
+
+    simulate(scenario)
+
+
+FAILOVER = {"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Datacenters": ["dc2"]}}}
+
+
+@pytest.mark.parametrize(("status", "is_served"), [("passing", True), ("critical", False)])
+def test_a_silent_failover_target_holds_up_only_an_upstream_that_needs_it(status, is_served, monkeypatch):
+    """A running Envoy that sends its traffic there must keep those endpoints when its agent has restarted."""
+    get = Cache.get
+
+    async def silent_in_dc2(cache, kind, request):
+        return await (asyncio.Event().wait() if request.datacenter == "dc2" else get(cache, kind, request))
+
+    monkeypatch.setattr(Cache, "get", silent_in_dc2)
+
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok("PUT /v1/config", FAILOVER)
+        check = {"TTL": "1h", "Status": status}
+        await api.ok(REGISTER, {"Name": "db", "Port": 1, "Connect": {"Native": True}, "Check": check})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
+        async with subscribed(site, api) as stream:
+            assert (PUBLIC in stream.held, "db:127.0.0.1:1" in stream.held) == (True, is_served)
 
     simulate(scenario)
 
