@@ -129,6 +129,16 @@ def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
     return all(row["Service"]["Name"].lower() in covered for row in rows)
 
 
+def _has_the_sni_of_the_wildcard(found: Difference, steps: Steps) -> bool:
+    """Consul's cluster has the SNI of an entry's `*`, and ours that of a service which the entry names."""
+    for step in steps:
+        if isinstance(step.body, dict) and step.body.get("Kind") == "terminating-gateway":
+            names = {each["Name"]: each.get("CAFile") and each.get("SNI") for each in step.body.get("Services", ())}
+            if "*" in names and names.pop("*") == found.real and found.ours in names.values():
+                return True
+    return False
+
+
 def _is_beyond_an_ingress_wildcard(found: Difference, steps: Steps) -> bool:
     """Only Consul has an ingress gateway for a service that lacks an instance, or that is not in the mesh.
 
@@ -356,6 +366,7 @@ EXCEPTIONS = [
             r"^answer: (health/ingress rows|A:web\.ingress 3 for 0 ?|internal/ui/service-topology \.Downstreams rows)$",
             holds=_is_beyond_an_ingress_wildcard,
         ),
+        Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.SNI$", holds=_has_the_sni_of_the_wildcard),
     ),
     Documented(
         PAGE,
