@@ -49,6 +49,13 @@ def _respells_a_node(found: Difference, steps: Steps) -> bool:
     return is_spelling and len(_spellings(r'"Node": "([nN]1)"', steps)) == 2
 
 
+def _respells_a_node_by_its_id(found: Difference, steps: Steps) -> bool:
+    """1.10 takes that for a rename, and deletes what the node has."""
+    node = r'"Node": "([nN]1)", "Address": "[^"]*", "ID": "([^"]+)"'
+    earlier = re.findall(node, " ".join(map(str, steps[:-1])))
+    return any((name.swapcase(), identity) in earlier for name, identity in re.findall(node, str(steps[-1])))
+
+
 def _has_two_spellings(found: Difference, steps: Steps) -> bool:
     if steps[-1].path.startswith("/v1/config"):
         names = re.findall(r'"(\w+)"', f"{found.ours} {found.real}") if found.harm in ("status", "text") else []
@@ -326,7 +333,12 @@ EXCEPTIONS = [
             _respells_a_node,
         ),
         Case(
-            r"^status: 200 for (500|409) .*Missing service registration|^(state|answer): .*(Services|rows)$"
+            r"^state: .*( rows| for null| for \[\]|\.CreateIndex)$",
+            NODE_WRITE,
+            _respells_a_node_by_its_id,
+        ),
+        Case(
+            r"^status: 200 for (500|409) .*Missing service|^(state|answer): .*(Services|rows)$"
             r"|^status: (500 for 200|200 for 500) .*(discovery chain|service does not have)",
             r'/v1/catalog/deregister |"Verb": "delete|/v1/config',
             _has_two_spellings,
