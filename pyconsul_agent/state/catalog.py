@@ -10,6 +10,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, protocol_of
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
 from pyconsul_agent.state.store import ServiceRow, Store, Tables, node_prefix, raw
+from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceName, ServiceNode, Weights
@@ -191,6 +192,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     watch.row(INDEX, raw(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
     index, found = store.index(GATEWAY_SERVICES), []
+    kinds_since = enabled_at(store.tables, VIRTUAL_IPS)
     for row in store.tables.gateway_services.scan(prefix):
         index = max(index, row.modify_index)
         if row.service.name == WILDCARD:
@@ -200,7 +202,8 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
             index = max(index, store.index(CONFIG_ENTRIES))
             if protocol_of(store.tables, row.service.name) != row.protocol:
                 continue
-        if row.gateway_kind == TERMINATING_GATEWAY and _is_destination(store, row.service.name):
+        is_unmarked = not kinds_since or row.modify_index < kinds_since  # it is from before links stored their kind
+        if is_unmarked and row.gateway_kind == TERMINATING_GATEWAY and _is_destination(store, row.service.name):
             index, row = max(index, store.index(CONFIG_ENTRIES)), replace(row, service_kind="destination")
         found.append(row)
     return index, found
