@@ -72,9 +72,12 @@ def _names_another_spelling(found: Difference, steps: Steps) -> bool:
 
 
 def _is_dropped_field(found: Difference, steps: Steps) -> bool:
-    if found.harm == "status":  # upstreams that are kept are also validated
-        return '"Upstreams"' in str(steps[-1])
     return found.real in EMPTY or found.real == "0s"
+
+
+def _refuses_a_kept_field(found: Difference, steps: Steps) -> bool:
+    """Our error is about a part of a service that Consul drops from a transaction before it validates it."""
+    return bool(re.search(r"(?i)upstream|Connect (native|proxy)", str(found.ours)))
 
 
 def _fails_at_a_cas(found: Difference, steps: Steps) -> bool:
@@ -287,16 +290,19 @@ EXCEPTIONS = [
         "Services and checks keep every field when a transaction writes them.",
         Case(
             r"^(state|answer): .*\.(TaggedAddresses|SocketPath|Locality|Connect|Upstreams|Type|Definition"
-            r"|ExposedPort|Services?\.(Kind|Proxy))\b|^status: 409 for 200 .* upstream ",
+            r"|ExposedPort|Services?\.(Kind|Proxy))\b",
             r'/v1/txn .*"(Service|Check)": \{"Verb": "(set|cas)"',
             _is_dropped_field,
         ),
+        Case(r"^status: 409 for 200 |^answer: \.Errors rows$", r'/v1/txn .*"Service": \{"Verb"', _refuses_a_kept_field),
         Case(r"^state: A:\{s\}\.virtual rows$", r'/v1/txn .*"Native": true', lambda found, _: not found.real),
     ),
     Documented(
         PAGE,
         "Both refuse the request, but we may report another of its faults, or use other words.",
         Case(r"^status: 403 for 500 .*Cannot (delete|modify) non"),
+        Case(r"^status: 403 for 500 ", r"^PUT /v1/config.*\(token "),
+        Case(r"^text: Permission denied", r"^PUT /v1/txn .*\(token ", _refuses_a_kept_field),
         Case(r"^text: ", holds=_has_other_words),
         Case(r"^answer: \.Errors rows$", r"\(token ", _names_only_unknown_instances),
     ),
@@ -359,7 +365,7 @@ EXCEPTIONS = [
     Documented(
         PAGE,
         "Nodes and checks are restored from a snapshot as they were",
-        Case(r"^state: health/state \.Service(Name|Tags)\b", r"PUT /v1/snapshot"),
+        Case(r"^(state: health/state |answer: internal/ui/nodes \.Checks)\.Service(Name|Tags)\b", r"PUT /v1/snapshot"),
         Case(
             r"^state: catalog/(nodes |node-services \.Node)\.Locality$",
             r"PUT /v1/snapshot",
