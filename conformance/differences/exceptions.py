@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from conformance.differences.compare import Difference
+from conformance.differences.families import SERVICES
 from conformance.differences.messages import SNAPSHOT, Json, Request
 from pyconsul_agent.state.mixed_servers import MISSPELLED_ENTRY, OVERLOOKED_CAS
 
@@ -114,6 +115,25 @@ def _is_missed_by_source(found: Difference, steps: Steps) -> bool:
         row["SourceName"] not in (asked["name"], "*") or f'"name": "{row["DestinationName"].lower()}"' in external
         for row in found.ours
     )
+
+
+def _intention_pairs(step: Request) -> list[tuple[str, str]]:
+    """The sources and destinations that a step writes."""
+    body, asked = step.body if isinstance(step.body, dict) else {}, dict(parse_qsl(step.path.partition("?")[2]))
+    if body.get("Kind") == "service-intentions":
+        return [(each["Name"], body["Name"]) for each in body.get("Sources", ())]
+    if "intentions" in step.path and body:
+        return [
+            (body.get("SourceName") or asked.get("source"), body.get("DestinationName") or asked.get("destination"))
+        ]
+    return []
+
+
+def _follows_a_lower_intention(found: Difference, steps: Steps) -> bool:
+    """Each caller with another verdict has an intention to `*`, and there is one from `*` to a named service."""
+    pairs = {pair for step in steps for pair in _intention_pairs(step)}
+    callers = {call.partition("/")[0] for call in set(found.ours.split()) ^ set(found.real.split())}
+    return all((each, "*") in pairs for each in callers) and any(("*", name) in pairs for name in SERVICES)
 
 
 def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
@@ -403,7 +423,8 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "`match` and `check` of intentions ignore the letter case of the source",
+        "The same intention decides in `match`, in `check` and in Envoy",
+        Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
         Case(r"^answer: connect/intentions/match \.\*$", holds=lambda found, _: (found.ours, found.real) == ([], None)),
         Case(
             r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",

@@ -69,6 +69,19 @@ def test_the_exception_for_the_services_of_a_node_covers_no_leak():
     assert not explanation(found, [register()])
 
 
+def test_the_exception_for_intentions_covers_only_a_caller_with_an_intention_to_all():
+    """Any other verdict that differs would expose a service, or take it down."""
+    read = replace(read_of("ENVOY:web-sidecar-proxy"), route="ENVOY:{p}")
+    to_all, from_all = (
+        Request("PUT", f"/v1/connect/intentions/exact?{pair}", {"Action": action})
+        for pair, action in (("source=api&destination=*", "deny"), ("source=*&destination=web", "allow"))
+    )
+    api, db = (Difference("answer", ".Listeners.*.Chains.Denied", "", f"{name}/a", read) for name in ("api", "db"))
+    assert explanation(api, [to_all, from_all])
+    assert not explanation(db, [to_all, from_all])
+    assert not explanation(api, [to_all])
+
+
 def test_shrinking_leaves_the_steps_and_members_that_matter():
     """Here a tag in one step, and the last step."""
     steps = [register(), register(Service={"Tags": ["a", "b"], "Port": 1}, ID="x"), register(), register(ID="y")]
