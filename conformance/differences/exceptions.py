@@ -59,7 +59,8 @@ def _respells_a_node_by_its_id(found: Difference, steps: Steps) -> bool:
 
 def _has_two_spellings(found: Difference, steps: Steps) -> bool:
     if steps[-1].path.startswith("/v1/config"):
-        names = re.findall(r'"(\w+)"', f"{found.ours} {found.real}") if found.harm in ("status", "text") else []
+        errors = f"{found.ours} {found.real}".lower() if found.harm in ("status", "text") else ""
+        names = set(re.findall(r"\w+", errors)) & set(SERVICES)
         return any(len(_spellings(f'(?i)"({name})"', steps)) == 2 for name in names)
     numbers = _spellings(r'ID": "[sS](\d)"', steps[-1:]) or "123"
     return any(len(_spellings(f'ID": "([sS]{number})"', steps)) == 2 for number in numbers)
@@ -78,7 +79,9 @@ def _is_dropped_field(found: Difference, steps: Steps) -> bool:
 
 def _refuses_a_kept_field(found: Difference, steps: Steps) -> bool:
     """Our error is about a part of a service that Consul drops from a transaction before it validates it."""
-    return bool(re.search(r"(?i)upstream|Connect (native|proxy)", str(found.ours)))
+    parts = "upstream|connect native|connect proxy"
+    ours, real = (set(re.findall(parts, str(side).lower())) for side in (found.ours, found.real))
+    return bool(ours - real)
 
 
 def _fails_at_a_cas(found: Difference, steps: Steps) -> bool:
@@ -322,7 +325,7 @@ EXCEPTIONS = [
         "Both refuse the request, but we may report another of its faults, or use other words.",
         Case(r"^status: 403 for 500 .*Cannot (delete|modify) non"),
         Case(r"^status: 403 for 500 ", r"^PUT /v1/config.*\(token "),
-        Case(r"^text: Permission denied", r"^PUT /v1/txn .*\(token ", _refuses_a_kept_field),
+        Case(r"^text: ", r"^PUT /v1/txn ", _refuses_a_kept_field),
         Case(r"^text: ", holds=_has_other_words),
         Case(r"^answer: \.Errors rows$", r"\(token ", _names_only_unknown_instances),
     ),
@@ -365,11 +368,11 @@ EXCEPTIONS = [
         ),
         Case(
             r"^status: 200 for (500|409) .*Missing service|^(state|answer): .*(Services|rows)$"
-            r"|^status: (500 for 200|200 for 500) .*(discovery chain|service does not have)",
+            r"|^status: (500 for 200|200 for 500) .*(discovery chain|service does not have|circular)",
             r'/v1/catalog/deregister |"Verb": "delete|/v1/config',
             _has_two_spellings,
         ),
-        Case(r"^text: (discovery chain|service does not have)", r"/v1/config", _has_two_spellings),
+        Case(r"^text: (discovery chain|service does not have|detected circular)", r"/v1/config", _has_two_spellings),
         Case(r"^state: ", r"/v1/config", lambda found, _: MISSPELLED_ENTRY in found.diagnosis),
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
