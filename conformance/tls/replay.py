@@ -329,6 +329,15 @@ def names() -> list[str]:
     return sorted(str(path.relative_to(folder).with_suffix("")) for path in folder.rglob("*.json"))
 
 
+WITH_REASON = {
+    ("https/command-line", 3): {
+        "stderr": "Error querying Consul agent: Unexpected response code: 400 "
+        "(Client sent an HTTP request to an HTTPS server.)\n"
+    }
+}
+"""Steps at which `kv get` adds the reason to the recorded status, as docs/reference/differences.md says."""
+
+
 def replay(name: str, address: str, command: str, peer_command: str) -> list[str]:
     """Run one scenario; what differs from its transcript."""
     scenario = json.loads((FOLDER / "scenarios" / f"{name}.json").read_text())
@@ -340,5 +349,5 @@ def replay(name: str, address: str, command: str, peer_command: str) -> list[str
     return [
         f"step {place} {json.dumps(step)[:160]} {line}"
         for place, (step, want, got) in enumerate(zip(scenario["steps"], recorded, seen, strict=True))
-        for line in differences(want, got)
+        for line in differences(want | WITH_REASON[name, place] if (name, place) in WITH_REASON else want, got)
     ]
