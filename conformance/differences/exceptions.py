@@ -159,7 +159,9 @@ def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
         return False
     rows = [] if found.where.startswith(".") else [*(found.ours or ()), *(found.real or ())]
     covered = {row["Service"]["Name"].lower() for row in rows if row.get("FromWildcard")}
-    return all(row["Service"]["Name"].lower() in covered for row in rows)
+    names = {row["Service"]["Name"] for row in rows}
+    respelled = {name.lower() for name in names if name != name.lower() and name.lower() in names}
+    return all(name.lower() in covered | respelled for name in names)
 
 
 def _has_the_sni_of_the_wildcard(found: Difference, steps: Steps) -> bool:
