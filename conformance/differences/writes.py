@@ -42,6 +42,8 @@ class Writer(StateWriter):
                 name = self.one(*names)
                 token = self.one("", *SECRETS) if self.family == "acl" and name != "acl" else ""
                 steps.append(replace(getattr(self, name)(), token=token))
+        if family.is_local and '"Limits"' in " ".join(map(str, steps)):  # the manual says how the two are merged
+            steps = [replace(step, body=_without(step.body, {"limits"})) for step in steps]
         return steps if later else [_as_of_1_10(step) for step in steps]
 
     # --- services of the agent ------------------------------------------------------------------------------------
@@ -173,6 +175,14 @@ class Writer(StateWriter):
         ]  # fmt: skip
         kind, name, members = self.one(*entries)
         return Request("PUT", "/v1/config", {"Kind": kind} | ({} if kind == "mesh" else {"Name": name}) | members)
+
+
+def _without(value: Any, members: set[str]) -> Any:
+    if isinstance(value, list):
+        return [_without(each, members) for each in value]
+    if not isinstance(value, dict):
+        return value
+    return {key: _without(each, members) for key, each in value.items() if key not in members}
 
 
 def _as_of_1_10(step: Request) -> Request:
