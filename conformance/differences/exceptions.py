@@ -236,6 +236,12 @@ def _misses_only_gets(found: Difference, steps: Steps) -> bool:
     return not ours and verbs == {"get"} and all(what.endswith("doesn't exist") for what in real.values())
 
 
+def _refuses_only_unnamed_checks(found: Difference, steps: Steps) -> bool:
+    """Each operation that Consul refuses is on a check of an instance, and lacks that instance's name."""
+    checks = [steps[-1].body[error["OpIndex"]].get("Check", {}).get("Check", {}) for error in _errors(found.real)]
+    return all(each.get("ServiceID") and not each.get("ServiceName") for each in checks)
+
+
 def _names_only_unknown_instances(found: Difference, steps: Steps) -> bool:
     """We refuse checks of instances that do not exist before anything is tried; Consul names other faults."""
     return bool(found.ours and found.real) and all(error["What"].startswith("Unknown service") for error in found.ours)
@@ -299,7 +305,8 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "`/v1/catalog/node/` hides services by their name.",
+        "Rights follow the name that the catalog has for an instance",
+        Case(r"^status: 200 for 409 Permission denied", r"^PUT /v1/txn .*\(token ", _refuses_only_unnamed_checks),
         Case(r"^answer: @catalog/node \.Services\.\*$", holds=_is_judged_by_name),
     ),
     Documented(
