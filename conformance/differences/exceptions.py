@@ -302,6 +302,11 @@ EXCEPTIONS = [
             holds=lambda found, _: str(found.ours).split()[-1] == "1",
         ),
         Case(r"^status: 200 for 409 |^answer: \.Errors rows$", r"^PUT /v1/txn .*\(token ", _misses_only_gets),
+        Case(
+            r"^answer: \.ResultsFilteredByACLs$",
+            r'^PUT /v1/txn .*"Verb": "get.*\(token ',
+            lambda found, _: not found.ours,
+        ),
     ),
     Documented(
         PAGE,
