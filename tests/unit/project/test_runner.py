@@ -1,5 +1,6 @@
 """scripts/test calls no run a success that did not finish, and notices a damaged environment."""
 
+import os
 import runpy
 import sys
 from collections import Counter
@@ -14,6 +15,21 @@ from tests.support.processes import ROOT
 PASSED = '<testcase name="a"/>'
 
 
+@pytest.fixture
+def runner(tmp_path, monkeypatch):
+    """The names of scripts/test."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    names = runpy.run_path(str(ROOT / "scripts" / "test"))
+    monkeypatch.setenv(names["RUN_MARK"], str(tmp_path))
+    return names
+
+
+def stand_in(cases, ending):
+    """A command in place of pytest. It reports `cases`, unless they are None, and then runs `ending`."""
+    reporting = "" if cases is None else f"echo '<testsuite>{cases}</testsuite>' > \"${{1#*=}}\""
+    return ["sh", "-c", f"{reporting}\n{ending}", "pytest"]
+
+
 @pytest.mark.parametrize(
     ("cases", "ending", "passed", "failed"),
     [
@@ -26,17 +42,22 @@ PASSED = '<testcase name="a"/>'
         (None, "kill -9 $$", 0, 1),
     ],
 )
-def test_the_counts_are_true_however_pytest_ends(cases, ending, passed, failed, tmp_path, monkeypatch):
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    runner = runpy.run_path(str(ROOT / "scripts" / "test"))
-    monkeypatch.setenv(runner["RUN_MARK"], str(tmp_path))
-    reporting = "" if cases is None else f"echo '<testsuite>{cases}</testsuite>' > \"${{3#*=}}\""
-    python = tmp_path / "python"
-    python.write_text(f"#!/bin/sh\n{reporting}\n{ending}\n")
-    python.chmod(0o755)
+def test_the_counts_are_true_however_pytest_ends(cases, ending, passed, failed, runner):
     counts = Counter()
-    runner["run"](python, [], counts)
+    runner["run"]([stand_in(cases, ending)], counts)
     assert counts == Counter(passed=passed, failed=failed)
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_the_runs_of_a_stage_overlap_and_neither_hides_the_failure_of_the_other(order, runner, tmp_path):
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    passing = stand_in(PASSED, f"timeout 60 tee {pipe} </dev/null || exit 2")
+    breaking = stand_in(PASSED, f"timeout 60 cat {pipe} && touch {tmp_path}/met; exit 2")
+    counts = Counter()
+    runner["run"](list(order([passing, breaking])), counts)
+    assert (tmp_path / "met").exists()
+    assert counts == Counter(passed=2, failed=1)
 
 
 @pytest.mark.parametrize("lost", ["lib/pytest.py", "pyvenv.cfg", "bin/python"])
