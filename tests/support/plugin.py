@@ -25,7 +25,9 @@ from tests.support.downloads import run_download  # noqa: E402
 from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
-TOGETHER = re.compile(r"cli/test_recordings.py::\w+\[\w+|test_the_interface\[\w+|test_(matrix|tutorials|vectors).py")
+TOGETHER = re.compile(
+    r"cli/test_recordings.py::\w+\[\w+|test_the_interface\[\w+|test_(install|matrix|tutorials|vectors)\.py"
+)
 CONTAINERS = re.compile(r"conformance/containers/|_in_containers$|test_py_consul_suite.py")
 """The tests marked `docker`. They share the engine's names and networks, so one worker runs them all."""
 
