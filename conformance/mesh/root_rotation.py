@@ -8,7 +8,7 @@ import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent import Consul
+from pyconsul_agent import Consul, Limits
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
@@ -16,13 +16,16 @@ from tests.support.mesh import ROTATION, echoes, eventually, log_into, serving
 from tests.support.waiting import SLOWNESS
 
 CALLERS = 4
+WATCHES = 4
+"""For each proxy. Real ones have a process each, and so never share the limit above which watches poll."""
 PUBLIC_PORTS, UPSTREAM_PORTS = 22000, 23000
 LIMIT_S = 170 * SLOWNESS
 
 
 async def rotate_under_traffic(url: str, host: str, count: int, pause: Callable[[], Awaitable[object]]) -> Counter[str]:
     """Connections by outcome: `refused`, or which leaves met. Each service calls the next, until all have renewed."""
-    async with timeout(LIMIT_S), Consul(url) as consul, serving(host) as local, contextlib.AsyncExitStack() as stack:
+    client = Consul(url, limits=Limits(watches=WATCHES * count))
+    async with timeout(LIMIT_S), client as consul, serving(host) as local, contextlib.AsyncExitStack() as stack:
         caller, proxies = Caller(consul), []
         for number in range(count):
             await caller.put("/v1/agent/service/register", _definition(number, count, local))
