@@ -101,7 +101,7 @@ class Agent:
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
         logs.on_event = self._metrics.count_event
-        listeners = Listeners(self._user_event, self._server_appeared)
+        listeners = Listeners(self._user_event, self._server_appeared, self._wan_server_appeared)
         self.delegate = factories.make_node(
             options,
             env,
@@ -502,6 +502,12 @@ class Agent:
         if not self.options.server:
             self._sync.server_appeared()
             self._cache.server_appeared()
+
+    def _wan_server_appeared(self, datacenter: str) -> None:
+        """Without the primary datacenter, the down policy may have refused this server's own registrations."""
+        options = self.options
+        if options.acl.enabled and datacenter == options.primary_datacenter != options.datacenter:
+            self._sync.tokens_changed()
 
     def _fatal(self, error: BaseException) -> None:
         """The agent cannot go on (the disk failed, another has its ID): the process must end."""

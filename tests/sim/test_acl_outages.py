@@ -41,6 +41,15 @@ def test_without_servers_the_down_policy_counts(policy, known, unknown):
     simulate(scenario)
 
 
+def test_a_secondary_server_that_starts_first_registers_itself_when_the_primary_appears():
+    async def scenario(site):
+        secondary = await site.server("secondary", datacenter="dc2", node_meta={"rack": "a"})
+        primary = await site.server("primary", retry_join_wan=[secondary.node.ip])
+        assert len(await primary.ok("GET /v1/catalog/nodes?dc=dc2&node-meta=rack:a")) == 1
+
+    simulate(scenario)
+
+
 def test_neither_an_outage_nor_an_unknown_secret_is_remembered():
     async def scenario(site):
         server = await site.server()

@@ -18,3 +18,5 @@ class Listeners(Record):
 
     user_event: Callable[[UserEvent], None]
     server_appeared: Callable[[], None]
+    wan_server_appeared: Callable[[str], None]
+    """With its datacenter."""

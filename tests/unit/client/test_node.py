@@ -20,7 +20,8 @@ def client(world, **changes):
     env = make_env(world, world.host("10.0.0.1"))
     at = Resolved(bind="10.0.0.1", serf_lan_bind="10.0.0.1", advertise="10.0.0.1")
     options = replace(Options(), node_name="c1", datacenter="dc1", data_dir="/data", resolved=at, **changes)
-    return env, ClientNode(client_config(options, "id-1"), env, Recorder(), Listeners(lambda event: None, lambda: None))
+    listeners = Listeners(lambda event: None, lambda: None, lambda datacenter: None)
+    return env, ClientNode(client_config(options, "id-1"), env, Recorder(), listeners)
 
 
 @pytest.mark.parametrize(("seconds", "tag"), [(0.0, None), (1800.0, "30m0s"), (28800.0, "8h0m0s")])
