@@ -230,6 +230,18 @@ browse(
   PHONE,
 );
 
+browse("rights that reach the agent later than their index are shown", async (page) => {
+  await page.route("**/v1/internal/ui/health-summary*", (route) => {
+    const held = new URL(route.request().url()).searchParams.get("hash");
+    if (held === "less") return undefined;
+    const headers = { "X-Consul-Index": "3", "X-Consul-Contenthash": held ? "less" : "all" };
+    const json = { ...summaryOf([{ Name: "web", Instances: 1, Nodes: ["n"] }]), SeesAllServices: !held };
+    return route.fulfill({ json, headers });
+  });
+  await open(page, "overview");
+  await page.getByText("What is hidden is not counted here.").waitFor();
+});
+
 browse("an agent that knows nothing yet", async (page) => {
   await page.route("**/v1/status/diagnosis*", (route) => route.fulfill({ json: { Servers: [], Findings: [] } }));
   const past = { Index: 3, Changes: [], Since: { Time: new Date() } };

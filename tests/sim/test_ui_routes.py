@@ -1,6 +1,9 @@
 """What the web interface reads beyond Consul's routes: the summary of health, and an hour of metrics."""
 
 import asyncio
+import json
+
+import pytest
 
 from pyconsul_agent.telemetry.recorder import Recorder
 from pyconsul_agent.telemetry.registry import Interval
@@ -90,6 +93,30 @@ def test_the_summary_says_what_a_token_may_write_and_what_holds_without_an_inten
         ):
             seen = await api.ok(f"GET {SUMMARY}", token=await api.token(rules))
             assert (seen["Writes"], seen["AllowsByDefault"]) == (wanted, False)
+
+    simulate(scenario)
+
+
+def test_rights_that_reach_a_client_agent_between_two_waits_end_the_second():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server)
+        secret = await server.token(rule("service_prefix", "", "read"))
+        await client.ok(f"GET {SUMMARY}", token=secret)
+        await server.change(secret, rule("service", "web", "read"))
+        cached = await client.ask(f"GET {SUMMARY}", token=secret)
+        assert json.loads(cached.body)["SeesAllServices"]
+        await asyncio.sleep(31)
+
+        def after(answer):
+            index, content_hash = answer.headers["x-consul-index"], answer.headers["x-consul-contenthash"]
+            return asyncio.create_task(client.ask(f"GET {SUMMARY}?index={index}&hash={content_hash}", token=secret))
+
+        changed = await asyncio.wait_for(after(cached), 1)
+        assert not json.loads(changed.body)["SeesAllServices"]
+        assert changed.headers["x-consul-index"] == cached.headers["x-consul-index"]
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(after(changed), 40)
 
     simulate(scenario)
 

@@ -5,6 +5,7 @@ A sidecar's checks count for the instance beside it, since the mesh cannot reach
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -103,7 +104,22 @@ def _type_of(upstream: Upstream) -> str:
     return "peer" if upstream.destination_peer else upstream.destination_type or "service"
 
 
-def writable(rights: Authorizer) -> list[str]:
+def rights_json(rights: Authorizer, intention_policy: str) -> Ordered:
+    """The members of the summary that follow from the caller's rights."""
+    return Ordered(
+        SeesAllServices=rights.service_read_all(),
+        SeesAllNodes=rights.node_read_all(),
+        Writes=_writable(rights),
+        AllowsByDefault=intention_policy == "allow" if intention_policy else rights.default_allow,
+    )
+
+
+def rights_hash(shown: Ordered) -> str:
+    """A short text that changes with `rights_json`."""
+    return f"{zlib.crc32(repr(list(shown.values())).encode()):08x}"
+
+
+def _writable(rights: Authorizer) -> list[str]:
     """The resources of which a token may write at least one name."""
     highest = {
         "intention": rights.intentions.highest,

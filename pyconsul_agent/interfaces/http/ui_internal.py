@@ -109,10 +109,15 @@ class InternalUI(ServerHandlers):
 
     async def health_summary(self, request: Request) -> Response:
         """Every service with its failing instances, the failing checks of nodes, and whether the token sees all."""
-        from pyconsul_agent.interfaces.http.ui_health import check_json, service_health, writable
+        from pyconsul_agent.interfaces.http.ui_health import check_json, rights_hash, rights_json, service_health
 
+        # The index comes from the servers, and this agent may learn of changed rights later. The hash covers those.
+        rights = rights_json(request.rights, self._defaults.intention_policy)
+        current = rights_hash(rights)
         fields = self._fields(request)
         fields["filter"] = ""
+        if request.query.get("hash") not in ("", current):
+            fields["min_query_index"] = 0
         reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         # Nodes without services are not in the dump, but its index covers their checks.
         fields.update({"min_query_index": 0, "filter": 'ServiceID == ""'})
@@ -122,15 +127,8 @@ class InternalUI(ServerHandlers):
             found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
             node_checks += await paced(mapped(found.health_checks or (), check_json))
         shown = await paced(service_health(reply.nodes or ()))
-        policy = self._defaults.intention_policy
-        shown.update(
-            NodeChecks=node_checks,
-            SeesAllServices=request.rights.service_read_all(),
-            SeesAllNodes=request.rights.node_read_all(),
-            Writes=writable(request.rights),
-            AllowsByDefault=policy == "allow" if policy else request.rights.default_allow,
-        )
-        return self._answer(shown, request, reply)
+        shown.update(NodeChecks=node_checks, **rights)
+        return self._json(shown, request, {**meta_headers(reply), "X-Consul-Contenthash": current})
 
     async def leader_history(self, request: Request) -> Response:
         """The leader's last hour: commit time, leader and loop lag for each 10 s."""

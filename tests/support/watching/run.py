@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import urlencode
 
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node, Unmet
@@ -48,7 +49,7 @@ class Watcher:
     mode: str
     token: str
     version: str = ""
-    """`index=` or `hash=` of the answer that it holds."""
+    """`index=` and `hash=` of the answer that it holds."""
     holds: Any = None
     pages: list[Any] = field(default_factory=list)
 
@@ -233,10 +234,12 @@ class WatchRun:
 
 def _version(answer: Answer) -> str:
     """What the next request waits with; nothing after an answer that names none."""
+    named = {}
+    if (index := answer.headers.get("x-consul-index", "0")) != "0" and answer.status in (200, 404):
+        named["index"] = index
     if content_hash := answer.headers.get("x-consul-contenthash"):
-        return f"hash={content_hash}"
-    index = answer.headers.get("x-consul-index", "0")
-    return f"index={index}" if index != "0" and answer.status in (200, 404) else ""
+        named["hash"] = content_hash
+    return urlencode(named)
 
 
 def _shown(watcher: Watcher, answer: Answer, earlier: list[Any]) -> tuple[int, Any]:

@@ -38,6 +38,7 @@ export class Live {
   isFiltered = false;
   #size = 0;
   #isHurried = false;
+  #hash = "";
   /** @type {Set<() => void>} */
   #listeners = new Set();
   /** @type {AbortController | null} */
@@ -103,7 +104,7 @@ export class Live {
         reached();
         failures = 0;
         [this.#size, this.isFiltered] = [answer.size, answer.isFiltered];
-        this.#take(answer.data, answer.index);
+        this.#take(answer);
       } catch (error) {
         if (signal.aborted) return;
         if (!(error instanceof Refusal)) throw error;
@@ -125,12 +126,15 @@ export class Live {
 
   #next() {
     if (!this.index || this.every) return this.path;
-    return `${this.path}${this.path.includes("?") ? "&" : "?"}index=${this.index}&wait=${WAIT}`;
+    const hash = this.#hash && `&hash=${this.#hash}`;
+    return `${this.path}${this.path.includes("?") ? "&" : "?"}index=${this.index}${hash}&wait=${WAIT}`;
   }
 
-  /** @param {any} data @param {number} index */
-  #take(data, index) {
-    const isSame = this.data !== undefined && !this.error && index !== 0 && index === this.index;
+  /** @param {import("./api.js").Answer} answer */
+  #take({ data, index, hash }) {
+    const isKnown = index !== 0 && index === this.index && hash === this.#hash;
+    const isSame = this.data !== undefined && !this.error && isKnown;
+    this.#hash = hash;
     // An index may go backwards after a restore; then only a fresh start sees everything.
     this.index = index < this.index ? 0 : index;
     if (isSame) return;
