@@ -232,9 +232,9 @@ browse(
 
 browse("rights that reach the agent later than their index are shown", async (page) => {
   await page.route("**/v1/internal/ui/health-summary*", (route) => {
-    const held = new URL(route.request().url()).searchParams.get("hash");
+    const held = new URL(route.request().url()).searchParams.get("rights");
     if (held === "less") return undefined;
-    const headers = { "X-Consul-Index": "3", "X-Consul-Contenthash": held ? "less" : "all" };
+    const headers = { "X-Consul-Index": "3", "X-Pyconsul-Rights": held ? "less" : "all" };
     const json = { ...summaryOf([{ Name: "web", Instances: 1, Nodes: ["n"] }]), SeesAllServices: !held };
     return route.fulfill({ json, headers });
   });

@@ -109,8 +109,8 @@ def test_rights_that_reach_a_client_agent_between_two_waits_end_the_second():
         await asyncio.sleep(31)
 
         def after(answer):
-            index, content_hash = answer.headers["x-consul-index"], answer.headers["x-consul-contenthash"]
-            return asyncio.create_task(client.ask(f"GET {SUMMARY}?index={index}&hash={content_hash}", token=secret))
+            index, rights = answer.headers["x-consul-index"], answer.headers["x-pyconsul-rights"]
+            return asyncio.create_task(client.ask(f"GET {SUMMARY}?index={index}&rights={rights}", token=secret))
 
         changed = await asyncio.wait_for(after(cached), 1)
         assert not json.loads(changed.body)["SeesAllServices"]

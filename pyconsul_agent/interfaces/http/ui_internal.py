@@ -112,11 +112,12 @@ class InternalUI(ServerHandlers):
         from pyconsul_agent.interfaces.http.ui_health import check_json, rights_hash, rights_json, service_health
 
         # The index comes from the servers, and this agent may learn of changed rights later. The hash covers those.
+        # It is no X-Consul-Contenthash, because clients block on one of those without an index.
         rights = rights_json(request.rights, self._defaults.intention_policy)
         current = rights_hash(rights)
         fields = self._fields(request)
         fields["filter"] = ""
-        if request.query.get("hash") not in ("", current):
+        if request.query.get("rights") not in ("", current):
             fields["min_query_index"] = 0
         reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         # Nodes without services are not in the dump, but its index covers their checks.
@@ -128,7 +129,7 @@ class InternalUI(ServerHandlers):
             node_checks += await paced(mapped(found.health_checks or (), check_json))
         shown = await paced(service_health(reply.nodes or ()))
         shown.update(NodeChecks=node_checks, **rights)
-        return self._json(shown, request, {**meta_headers(reply), "X-Consul-Contenthash": current})
+        return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
     async def leader_history(self, request: Request) -> Response:
         """The leader's last hour: commit time, leader and loop lag for each 10 s."""

@@ -239,6 +239,8 @@ def _version(answer: Answer) -> str:
         named["index"] = index
     if content_hash := answer.headers.get("x-consul-contenthash"):
         named["hash"] = content_hash
+    if rights := answer.headers.get("x-pyconsul-rights"):
+        named["rights"] = rights
     return urlencode(named)
 
 

@@ -6,8 +6,8 @@ import { token } from "./token.js";
 
 /** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "absent" | "refused"} Trouble absent: the servers lack it */
 /** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean }} Options `isRead`: it changes nothing, whatever its method */
-/** @typedef {{ data: any, index: number, hash: string, size: number, isFiltered: boolean }} Answer
- *   hash: of what the index does not cover; filtered: ACLs left rows out */
+/** @typedef {{ data: any, index: number, rights: string, size: number, isFiltered: boolean }} Answer
+ *   rights: a hash of the token's, which the index does not cover; filtered: ACLs left rows out */
 
 /** Where everything is forbidden that no rule allows, lists simply leave out what one may not see. */
 export const access = { isClosed: false };
@@ -75,9 +75,9 @@ async function exchange(path, { method = "GET", body, signal }) {
   // 429 is autopilot's way to say "not healthy", and 409 a rollback's to say "not possible", with a body like any other.
   if (answer.ok || ([409, 429].includes(answer.status) && isJson)) {
     const isFiltered = answer.headers.has("X-Consul-Results-Filtered-By-Acls");
-    const hash = answer.headers.get("X-Consul-Contenthash") ?? "";
+    const rights = answer.headers.get("X-Pyconsul-Rights") ?? "";
     const data = isJson ? parsed(withExactFlags(path, text)) : text;
-    return { data, index, hash, size: text.length, isFiltered };
+    return { data, index, rights, size: text.length, isFiltered };
   }
   if (answer.status === 410 && isJson) throw new Refusal("absent", parsed(text).Reason);
   throw new Refusal(troubleOf(answer.status, text), plain(text) || unexplained(answer.status, path), index);

@@ -38,7 +38,7 @@ export class Live {
   isFiltered = false;
   #size = 0;
   #isHurried = false;
-  #hash = "";
+  #rights = "";
   /** @type {Set<() => void>} */
   #listeners = new Set();
   /** @type {AbortController | null} */
@@ -126,15 +126,15 @@ export class Live {
 
   #next() {
     if (!this.index || this.every) return this.path;
-    const hash = this.#hash && `&hash=${this.#hash}`;
-    return `${this.path}${this.path.includes("?") ? "&" : "?"}index=${this.index}${hash}&wait=${WAIT}`;
+    const rights = this.#rights && `&rights=${this.#rights}`;
+    return `${this.path}${this.path.includes("?") ? "&" : "?"}index=${this.index}${rights}&wait=${WAIT}`;
   }
 
   /** @param {import("./api.js").Answer} answer */
-  #take({ data, index, hash }) {
-    const isKnown = index !== 0 && index === this.index && hash === this.#hash;
+  #take({ data, index, rights }) {
+    const isKnown = index !== 0 && index === this.index && rights === this.#rights;
     const isSame = this.data !== undefined && !this.error && isKnown;
-    this.#hash = hash;
+    this.#rights = rights;
     // An index may go backwards after a restore; then only a fresh start sees everything.
     this.index = index < this.index ? 0 : index;
     if (isSame) return;
