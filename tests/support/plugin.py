@@ -18,6 +18,7 @@ pytest.register_assert_rewrite("conformance", "tests.support.agents")
 
 from pyconsul_agent import pytest_plugin  # noqa: E402
 from pyconsul_agent.embed import instance  # noqa: E402
+from pyconsul_agent.env.gc_pause import without_collections  # noqa: E402
 from tests.support import network, programs  # noqa: E402
 from tests.support.addresses import claimed_net  # noqa: E402
 from tests.support.agents import Agent, Program, cluster  # noqa: E402
@@ -48,6 +49,13 @@ def pytest_configure() -> None:
         os.environ[name] = os.path.abspath(found)  # agents run in folders of their own
     for name in [name for name in os.environ if name.startswith("CONSUL_") and name not in programs.CONSULS.values()]:
         del os.environ[name]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """What the imports of tests make stays, so each worker would look for garbage in it in vain."""
+    with without_collections():
+        return (yield)
 
 
 class Scheduling(LoadScopeScheduling):

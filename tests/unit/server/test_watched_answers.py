@@ -171,7 +171,8 @@ class Server:
         core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")
         core.env.clock.wall_ns = lambda: 0
         monkeypatch.setattr(methods, "Blocking", lambda *parts, **options: self.probe)
-        monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=AsyncMock))
+        duty = AsyncMock()
+        monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda: duty))
         access = enabled(core, MagicMock(), MagicMock(), ACLSettings())
         access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE))
         offered = methods.offered(core, *[MagicMock() for _ in range(6)], access)
