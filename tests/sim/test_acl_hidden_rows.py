@@ -318,6 +318,7 @@ def differences_of(seed):
     return simulate(partial(differences, seed))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in SLOW_SEEDS)])
 def test_hidden_rows_change_no_answer_but_the_documented_ones(seed):
     allowed = set().union(*EXCEPTIONS.values())

@@ -227,6 +227,7 @@ class Walk:
         await asyncio.sleep(10)  # coordinates and the agent's services reach the catalog
 
 
+@pytest.mark.heavy
 def test_no_request_without_a_token_writes_to_raft_or_costs_more_with_more_hidden_rows():
     async def scenario(site):
         walk = await Walk.start(site)

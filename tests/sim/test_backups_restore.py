@@ -46,6 +46,7 @@ async def keys(site, node=None):
     return await site.ok("GET /v1/kv/?keys", at=node)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("is_moved", "name"),
     [
@@ -91,6 +92,7 @@ def test_clients_and_servers_return_also_those_that_enrolled_after_the_backup(is
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_cluster_with_a_quorum_is_neither_restored_nor_split():
     async def scenario(site):
         first, second, third, client = await site.whole(backup=OFTEN)
@@ -175,6 +177,7 @@ def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try(
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_removal_of_lost_servers_reaches_a_client_although_the_new_server_never_met_them():
     async def scenario(site):
         *lost, client = await site.whole(backup=OFTEN)

@@ -4,6 +4,8 @@ import asyncio
 import json
 import sys
 
+import pytest
+
 from tests.support.acl_cluster import simulate
 
 STRING = 'provider=aws tag_key=role tag_value=consul access_key_id=HUSH1 secret_access_key="HUSH2="'
@@ -28,6 +30,7 @@ class Cloud:
         return node
 
 
+@pytest.mark.heavy
 def test_servers_that_first_find_only_themselves_become_a_cluster_and_then_ask_no_more():
     async def scenario(site):
         cloud, ips = Cloud(site), ["10.0.0.11", "10.0.0.12", "10.0.0.13"]

@@ -140,6 +140,7 @@ def test_the_date_of_http_answers_is_virtual():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_a_random_cluster_keeps_its_promises(seed):
     outcome = run_seed(seed, PROFILES["quick"])
@@ -147,6 +148,7 @@ def test_a_random_cluster_keeps_its_promises(seed):
     assert outcome.history.count("ok") > 20
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "seed",
     [
@@ -159,6 +161,7 @@ def test_a_seed_that_found_something_finds_it_no_more(seed):
     assert not outcome.failure, outcome.line()
 
 
+@pytest.mark.heavy
 def test_the_same_seed_is_the_same_run_in_every_process():
     lines = set()
     for hash_seed in ("0", "77"):

@@ -142,6 +142,7 @@ def test_a_restore_that_takes_a_root_away_replaces_roots_and_leaves_within_secon
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_an_old_root_goes_after_two_lives_of_a_leaf():
     async def scenario(site):
         api = await site.server(connect=ON, **QUIET)

@@ -36,6 +36,7 @@ def copy_of(cluster, original, **changes):
     return twin
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("joins", [[], ["10.0.0.11"]], ids=["by memory", "retry_join"])
 @pytest.mark.parametrize("renamed", [False, True], ids=["same name", "another name"])
 @pytest.mark.parametrize("name", ["server3", "client1"])
@@ -75,6 +76,7 @@ def test_the_original_runs_on_when_it_is_told_to_join_its_copy(name):
     run_sim(3, scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("renamed", [False, True], ids=["same name", "another name"])
 def test_an_agent_that_moved_with_its_volume_runs_on(renamed):
     async def scenario(world):

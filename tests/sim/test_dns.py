@@ -206,6 +206,7 @@ def test_a_question_that_needs_a_leader_waits_for_an_election():
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"allow_stale": False})
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("who", ["a follower", "a replacement", "all"])
 def test_a_server_that_replays_its_log_denies_no_name(who):
     async def scenario(run):

@@ -132,6 +132,7 @@ def test_a_wrong_secret_writes_nothing_and_a_request_is_good_at_one_server_only(
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("role", ["founder", "server", "client"])
 def test_a_power_loss_at_any_step_is_made_good_by_the_next_start(role):
     async def scenario(site):

@@ -161,6 +161,7 @@ def test_a_restore_that_follows_a_removal_at_once_does_not_take_it_back():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_server_whose_clock_is_behind_gives_no_client_an_expired_certificate():
     async def scenario(site):
         _, second, third, client = await site.whole(enrollment={"certificate_ttl": "30s"}, log_level="INFO")
@@ -204,6 +205,7 @@ def test_a_silent_leader_is_replaced_within_one_and_a_half_seconds():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_server_that_autopilot_has_cleaned_up_stays_enrolled_until_it_is_removed():
     async def scenario(site):
         dead, *_ = await site.whole(log_level="INFO")

@@ -9,6 +9,7 @@ from tests.sim.enrollment_support import YEAR_S, simulate
 SHORT = {"enrollment": {"certificate_ttl": "30s"}}
 
 
+@pytest.mark.heavy
 def test_certificates_are_renewed_in_time_and_no_request_fails():
     async def scenario(site):
         nodes = await site.whole(**SHORT)
@@ -48,6 +49,7 @@ def test_a_client_that_left_returns_without_the_one_server_that_it_names():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("years", [1, 6], ids=["certificates ended", "the CA too"])
 def test_a_cluster_returns_after_years_switched_off(years):
     async def scenario(site):

@@ -25,6 +25,7 @@ def stubborn(monkeypatch):
     monkeypatch.setattr(Renewal, "__init__", lambda self, *more: init(self, *more[:-1], lambda error: None))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("subject", ["gossip", "ca"])
 def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject):
     async def scenario(site):
@@ -199,6 +200,7 @@ def test_a_removed_machine_stops_and_its_name_is_free_again():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubborn):
     async def scenario(site):
         first, second, third, client = await site.whole()

@@ -195,6 +195,7 @@ class Run:
                 assert (await site.said("PUT /v1/kv/a", "1", at=node))[0] != 200
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, *seeds([5, 634632009], pytest.mark.long, long=40)])
 def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine_returns(seed):
     async def scenario(site):

@@ -462,6 +462,7 @@ def shared_s(requests):
     return max([0, *(min(one[1], other[1]) - other[0] for one, other in combinations(spans, 2))])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("victim", "power_loss"), [("follower", False), ("leader", True)])
 @pytest.mark.parametrize("checks", [48, pytest.param(1000, marks=pytest.mark.long)])
 def test_the_checks_of_a_killed_agent_run_again_within_30_s_and_by_one_agent(checks, victim, power_loss):

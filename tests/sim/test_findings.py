@@ -347,6 +347,7 @@ async def named(site, asked, row, sick, deadline):
     assert code == any(each["Severity"] == "critical" for each in found), text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("table", TABLES)
 def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
     async def scenario(site):
@@ -388,6 +389,7 @@ def test_lost_packets_are_named_until_they_end():
     simulate(scenario, names=("s1", "s2", "s3", "c1"))
 
 
+@pytest.mark.heavy
 def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
     async def scenario(site):
         leader = site.cluster.leader
@@ -408,6 +410,7 @@ def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
     simulate(scenario, names=("s1", "s2", "s3", "c1"))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("calm_s", [pytest.param(90, id="16-minutes"), in_full(420, id="an-hour")])
 def test_a_healthy_cluster_has_no_finding_but_for_its_restarts(calm_s, monkeypatch):
     """Raft and gossip send less often than by default: their idle packets would take minutes to simulate."""

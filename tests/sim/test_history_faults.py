@@ -5,6 +5,7 @@ import pytest
 from tests.support import journal_run
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [2, 3, 5, 8])  # one of each ending
 def test_under_faults_a_reader_holds_the_state_or_was_told_410(seed):
     counts = journal_run.run_seed(seed)

@@ -391,6 +391,7 @@ def test_t_two_new_ips_and_t_all_new_ips(moved):
     run_example(scenario, seed=31)
 
 
+@pytest.mark.heavy
 def test_t_ae_flap():
     """Two writers of one service: anti-entropy wins once a round, so the log grows by a bounded, visible number."""
 

@@ -20,6 +20,7 @@ ADDRESSES = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
 ORDERS = list(itertools.permutations(range(3)))[1:]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("order", ORDERS, ids=lambda order: "".join(str(place + 1) for place in order))
 def test_t_all_return_exchanged(order):
     """Servers leave one after the other, and return with each other's addresses: the same cluster, all of its data."""
@@ -43,6 +44,7 @@ def test_t_all_return_exchanged(order):
     run_example(scenario, seed=50, **IMAGE)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("first", [0, 1])
 def test_t_vote_of_another_at_the_address(first):
     """Of three that left one after the other the last is missing: its address answers for nobody, the others wait.
@@ -303,6 +305,7 @@ def test_who_left_for_good_and_reaches_nobody_to_join_ends():
     run_example(scenario, seed=59)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [117, 139, 721, 1010, 1014, 1020])
 def test_containers_come_back_as_one_cluster(seed):
     """Whatever stops them, and at whatever addresses they return."""

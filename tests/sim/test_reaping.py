@@ -13,6 +13,7 @@ from tests.sim.single import send
 AFTER_S = 180.0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("rule", ["reconnect_timeout", "advertise_reconnect_timeout"])
 def test_a_dead_client_is_forgotten_after_minutes(rule):
     """By the servers' own patience, or by what the client itself has asked for."""

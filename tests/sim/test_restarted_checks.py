@@ -88,6 +88,7 @@ async def stays_passing(run):
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kill", [True, False], ids=["killed", "stopped"])
 @pytest.mark.parametrize("source", ["file", "http", "http with ACLs"])
 def test_an_instance_stays_in_the_answers_and_its_check_runs_at_once(source, kill):

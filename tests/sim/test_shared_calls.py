@@ -44,6 +44,7 @@ def test_equal_watchers_wait_on_one_call_also_when_the_first_has_gone_and_all_se
     example(scenario)
 
 
+@pytest.mark.heavy
 @AGENTS
 def test_each_watcher_waits_its_own_time(place):
     async def scenario(site):

@@ -55,6 +55,7 @@ class Migration(SeedRun):
         return len(applied) == len(self.cluster.servers) and max(applied) - min(applied) < 50
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [11, pytest.param(12, marks=pytest.mark.long)])
 def test_switching_tls_on_step_by_step_loses_no_write(seed):
     with World(seed, steps_max=3_000_000, time_max_s=SECONDS_MAX) as world:

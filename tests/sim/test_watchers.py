@@ -24,6 +24,7 @@ def test_every_blocking_route_is_watched():
     assert [pattern for pattern in patterns if not is_watched(pattern)] == []
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, 26, 47])
 def test_watchers_hold_what_a_fresh_read_gives(seed):
     changes = watch_seed(seed)

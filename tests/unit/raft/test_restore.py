@@ -40,6 +40,7 @@ def test_judge_sees_a_server_that_forgets_after_a_crash_that_its_restore_was_not
     assert broken_within(60)
 
 
+@pytest.mark.heavy
 def test_judge_sees_followers_that_are_not_told_that_a_restore_may_be_taken_back(monkeypatch):
     original = messages.install_snapshot
     monkeypatch.setattr(messages, "install_snapshot", lambda s, meta: replace(original(s, meta), unproven=False))

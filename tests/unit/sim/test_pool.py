@@ -27,6 +27,7 @@ def test_a_member_costs_little_memory():
     assert pool_measure.bytes_per_member(200) <= pool_measure.MEMBER_BYTES_MAX
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1])
 def test_with_loss_and_a_sick_member_nobody_healthy_fails_and_the_dead_are_seen(seed):
     day = PoolDay(seed, agents=8)
@@ -44,6 +45,7 @@ def test_after_mixed_faults_all_that_live_agree(seed):
     assert not outcome.failure, "\n".join(outcome.done)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "seed",
     [
@@ -75,6 +77,7 @@ def status(observer, about):
     return None if member is None else member.status
 
 
+@pytest.mark.heavy
 def test_a_member_that_stands_still_declares_nobody_dead_when_it_wakes():
     world, agents = pool(8, loss=0.05)
     sick = agents[0]
