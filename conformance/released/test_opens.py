@@ -5,13 +5,16 @@ that it gave before; indexes included, but for the last change of what an agent 
 
 Beside an archive may be:
 
-    NAME.config.json    more configuration
+    NAME.config.json    more configuration; null removes a key
     NAME.token          the secret that questions are asked with
     NAME.login.json     the body of a login that must still succeed
 
 A question is a path, or `SECRET@path` for one with another token (`@path`: with none). An answer other than 200 is
 `{"status": N}`. Where the answers have the roots of a CA, it must still sign: no answer shows its key. All secrets here
 were made for these archives.
+
+If the data directory has backups, the newest one must also found a cluster (`-init -restore`) with the same keys and
+config entries.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from tests.support.processes import OURS
 pytestmark = pytest.mark.process
 
 HERE = Path(__file__).resolve().parent
+ARCHIVES = sorted(HERE.glob("*/*.tar.gz"))
 START_S = 60
 SETTLE_S = 2
 """For a new leader to spoil what it has read, if it is going to."""
@@ -82,7 +86,8 @@ def config(archive: Path, data: Path) -> dict[str, object]:
         "performance": {"raft_multiplier": 1},
         "connect": {"enabled": True},
     }
-    return made | ({"encrypt": KEYS[name]} if name in KEYS else {}) | json.loads(beside(archive, "config.json") or "{}")
+    made |= ({"encrypt": KEYS[name]} if name in KEYS else {}) | json.loads(beside(archive, "config.json") or "{}")
+    return {key: value for key, value in made.items() if value is not None}
 
 
 def without(value: Any, names: tuple[str, ...]) -> Any:
@@ -158,8 +163,9 @@ def came_up(agent: subprocess.Popen[bytes], is_ready: Callable[[], bool]) -> boo
     return False
 
 
-def compared(archive: Path, folder: Path, age_s: float) -> list[str]:
-    expected, token = json.loads(beside(archive, "answers.json")), beside(archive, "token")
+def compared(archive: Path, folder: Path, age_s: float, prefixes: tuple[str, ...]) -> list[str]:
+    recorded, token = json.loads(beside(archive, "answers.json")), beside(archive, "token")
+    expected = {question: answer for question, answer in recorded.items() if question.startswith(prefixes)}
 
     def differing() -> list[str]:
         return [
@@ -178,7 +184,12 @@ def compared(archive: Path, folder: Path, age_s: float) -> list[str]:
     return found
 
 
-def differences(command: list[str], archive: Path) -> list[str]:
+def has_backups(archive: Path) -> bool:
+    with tarfile.open(archive) as tar:
+        return any(name.endswith(".backup") for name in tar.getnames())
+
+
+def differences(command: list[str], archive: Path, *, from_backup: bool = False) -> list[str]:
     token = beside(archive, "token")
     with tempfile.TemporaryDirectory() as name, open(Path(name) / "log", "w+") as log:
         folder = Path(name)
@@ -186,16 +197,21 @@ def differences(command: list[str], archive: Path) -> list[str]:
             age_s = unpack(archive, folder)
         except (tarfile.TarError, EOFError, OSError, zlib.error) as error:
             return [f"cannot be unpacked: {error}"]
-        (folder / "config.json").write_text(json.dumps(config(archive, folder / "data")))
+        data, flags, prefixes = folder / "data", [], ("",)
+        if from_backup:
+            newest = max(data.glob("backups/*.backup"))
+            flags = ["-init", f"-restore={newest}", f"-backup-key-file={data}/backup.key"]
+            data, prefixes = folder / "new", ("/v1/kv", "/v1/config")
+        (folder / "config.json").write_text(json.dumps(config(archive, data)))
         agent = subprocess.Popen(
-            [*command, "agent", "-config-file", f"{folder}/config.json"], stdout=log, stderr=subprocess.STDOUT
+            [*command, "agent", "-config-file", f"{folder}/config.json", *flags], stdout=log, stderr=subprocess.STDOUT
         )
         try:
             if not came_up(agent, lambda: ask("/v1/kv/?keys&consistent", token) != {"status": 500}):
                 log.seek(0)
                 return [f"did not open: {log.read()[-600:]}"]
             time.sleep(SETTLE_S)
-            return compared(archive, folder, age_s)
+            return compared(archive, folder, age_s, prefixes)
         except (OSError, ValueError) as error:
             return [f"stopped answering: {error}"]
         finally:
@@ -203,6 +219,15 @@ def differences(command: list[str], archive: Path) -> list[str]:
             agent.wait()
 
 
-@pytest.mark.parametrize("archive", sorted(HERE.glob("*/*.tar.gz")), ids=lambda path: str(path.relative_to(HERE)))
+def name_of(archive: Path) -> str:
+    return str(archive.relative_to(HERE))
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
 def test_a_data_directory_opens_whole(archive):
     assert differences(list(OURS), archive) == []
+
+
+@pytest.mark.parametrize("archive", list(filter(has_backups, ARCHIVES)), ids=name_of)
+def test_a_backup_founds_a_cluster_with_the_same_data(archive):
+    assert differences(list(OURS), archive, from_backup=True) == []
