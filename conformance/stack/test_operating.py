@@ -128,6 +128,7 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
         page.run("-init -restore", new)
         wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client returns")
         page.run("cluster remove", new)
+        assert "new backups open only with it" in page.run("rotate backup", new)
     enrolled.servers = [new]
     enrolled.until_well()
     assert members(enrolled) == {"s4", "c1"}

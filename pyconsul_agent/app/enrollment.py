@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.earlier_cluster import give_way
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
@@ -82,13 +83,11 @@ class Enrollment:
 
     def service(self, core: Core, remote: Remote, is_ready: Callable[[], bool]) -> EnrollmentService:
         """The part of a server."""
+        self._backups = make_backups(self._options, core, self._identity_store)
         self._service = EnrollmentService(
-            core, remote, is_ready, self._identity_store, self._lifetime_s, self._before_return
+            core, remote, is_ready, self._identity_store, self._lifetime_s, self._before_return, self._backups
         )
         self._peers.is_client = self._service.is_client
-        backup = self._options.backup
-        path = backup.path or f"{self._options.data_dir}/backups"
-        self._backups = Backups(core, self._identity_store, path=path, interval_s=backup.interval, retain=backup.retain)
         return self._service
 
     def backup_status(self) -> BackupStatus:

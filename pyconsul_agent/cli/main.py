@@ -93,6 +93,7 @@ COMMANDS: dict[str, Entry] = {
     "cluster credentials": Entry("Writes files for what cannot enroll", "cluster_credentials:CREDENTIALS"),
     "cluster remove": Entry("Removes a machine and replaces what it knew", "cluster:REMOVE"),
     "cluster rotate": Entry("Replaces a secret of the cluster", group_usage=_SUB, help="No request fails meanwhile."),
+    "cluster rotate backup": Entry("Replaces the key of the backups", "cluster_backup_key:ROTATE_BACKUP"),
     "cluster rotate ca": Entry("Replaces the agents' certificate authority", "cluster:ROTATE_CA"),
     "cluster rotate gossip": Entry("Replaces the gossip key", "cluster:ROTATE_GOSSIP"),
     "cluster token": Entry("Makes, lists and revokes join tokens", "cluster:TOKEN"),

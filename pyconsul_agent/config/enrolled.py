@@ -119,7 +119,8 @@ def refuse_conflicts(options: Options, role: str) -> None:
         raise ConfigError(f"this machine is enrolled as a {role}, as its join token says: leave `server` out")
     if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:
         raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
-    if options.backup.retain < 1 or not (options.backup.interval == 0 or options.backup.interval >= BACKUP_S_MIN):
+    retain, interval_s = options.backup.retain, options.backup.interval
+    if (retain is not None and retain < 1) or not (interval_s == 0 or interval_s >= BACKUP_S_MIN):
         raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")
     if options.backup.path and posixpath.normpath(options.backup.path) == posixpath.normpath(options.data_dir):
         raise ConfigError("backup.path cannot be the data directory, which holds the backups' key: name another folder")

@@ -54,6 +54,11 @@ def integer(default: int = 0, **more: Unpack[FieldOptions]) -> int:
     return _option("integer", default, more)  # type: ignore[no-any-return]
 
 
+def optional_integer(**more: Unpack[FieldOptions]) -> int | None:
+    """A whole number that is None unless it is set."""
+    return _option("integer", None, more)  # type: ignore[no-any-return]
+
+
 def number(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
     """A number."""
     return _option("number", default, more)  # type: ignore[no-any-return]

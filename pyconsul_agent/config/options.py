@@ -21,6 +21,7 @@ from pyconsul_agent.config.fields import (
     flag,
     integer,
     number,
+    optional_integer,
     section,
     text,
     text_map,
@@ -353,7 +354,7 @@ class BackupOptions(Record, kw_only=True):
     """`backup`: what each server of an enrolled cluster saves."""
 
     interval: float = duration(HOUR_S)
-    retain: int = integer(24)
+    retain: int | None = optional_integer()
     path: str = text()
 
 

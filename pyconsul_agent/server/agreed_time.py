@@ -1,6 +1,6 @@
 """A wall clock checked against the other servers', by which a leader deletes what has expired.
 
-One wrong clock must not delete a token or a CA root for good.
+One wrong clock must not delete a token, a backup or the journal, and must not replace a CA.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ class AgreedTime:
         self._believed_s = self._epoch_s()
         self._jumped_at: float | None = None
         self._doubts = False
+        self._started_at = clock.monotonic()
 
     def now_ns(self) -> int:
         """A time that has surely come; 0 while other servers could tell theirs, and none has."""
@@ -49,6 +50,19 @@ class AgreedTime:
             self._log.warn("this server's clock is ahead, nothing is deleted by it", seconds=round(ahead_s))
         self._doubts = ahead_s > DOUBT_S
         return self._clock.wall_ns() - round(ahead_s * 1e9)
+
+    def estimate_ns(self) -> int:
+        """Return the time with which to date something. It is `now_ns`, or this clock while that is unknown."""
+        return self.now_ns() or self._clock.wall_ns() - round(self._jump_s() * 1e9)
+
+    def estimate_s(self) -> int:
+        """Return `estimate_ns` in seconds."""
+        return self.estimate_ns() // 10**9
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether this server has just started alone. It then cannot tell a wrong clock from a long outage."""
+        return self._clock.monotonic() - self._started_at < JUMP_HOLD_S and not self._others()
 
     def _epoch_s(self) -> float:
         return self._clock.wall_ns() / 1e9 - self._clock.monotonic()

@@ -224,6 +224,8 @@ class Progress(GoStruct):
     machines: tuple[MachineProgress, ...] = wire("Machines", default=())
     exposed_tokens: Mapping[str, str] | None = wire("ExposedTokens", default=None)
     replaces_backup_key: bool = wire("ReplacesBackupKey", default=False)
+    """Only a leader of release 0.3.0 sets it."""
+    knew_backup_key: bool = wire("KnewBackupKey", default=False)
     revoked_tokens: tuple[str, ...] = wire("RevokedTokens", default=())
     """The IDs of the join tokens that were still good before this removal."""
 

@@ -1,9 +1,14 @@
-"""A backup: a snapshot archive, encrypted whole with AES-256-GCM; and the file of its keys.
+"""Encrypts and decrypts backups, which are snapshot archives, and reads and writes the file of their keys.
 
-    header   MAGIC, 8 bytes that name the key, 16 random bytes
-    block    a random nonce, BLOCK_BYTES of the archive (fewer in the last block alone), the tag
+    header     MAGIC, "2" and a newline, 8 bytes that identify the public key, the wrapped file key
+    block      a random nonce, BLOCK_BYTES of the archive (fewer only in the last block), the AES-256-GCM tag
+    checksum   the SHA-256 of everything before it, so that a server without the private key can detect damage
 
+Each backup has a random file key, wrapped with HPKE (RFC 9180: base mode, X25519, HKDF-SHA256, AES-256-GCM).
 Each block authenticates the header and its own number, so none can be dropped, moved, or taken from another backup.
+
+Format 1, of release 0.3.0, has no checksum. It uses a line of the key file as the file key, and its header ends with
+16 random bytes. The private key of format 2 is derived from such a line, so one key file opens both formats.
 """
 
 from __future__ import annotations
@@ -12,26 +17,34 @@ import base64
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import text_of
 
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+    from cryptography.hazmat.primitives.hpke import Suite
+
 KEY_FILE = "backup.key"
 KEY_FILE_BYTES_MAX = 16 * 1024
-MAGIC = b"pyconsul backup 1\n"
-KEY_BYTES, KEY_ID_BYTES, RANDOM_BYTES, NONCE_BYTES, TAG_BYTES = 32, 8, 16, 12, 16
-HEADER_BYTES = len(MAGIC) + KEY_ID_BYTES + RANDOM_BYTES
+KEYS_MAX = 256
+MAGIC = b"pyconsul backup "
+FORMAT_1, FORMAT_2 = MAGIC + b"1\n", MAGIC + b"2\n"
+KEY_BYTES, KEY_ID_BYTES, NONCE_BYTES, TAG_BYTES, CHECKSUM_BYTES = 32, 8, 12, 16, 32
+WRAPPED_KEY_AT = len(FORMAT_2) + KEY_ID_BYTES
+HEADER_BYTES = {FORMAT_1: WRAPPED_KEY_AT + 16, FORMAT_2: WRAPPED_KEY_AT + 2 * KEY_BYTES + TAG_BYTES}
 BLOCK_BYTES = 64 * 1024
 DAMAGED = "it is cut short or damaged: copy it again, or take another backup"
 
 
 def encode_keys(keys: Iterable[bytes]) -> bytes:
-    """A key file: one key in base64 on each line, the newest first."""
+    """Return a key file: one key in base64 on each line, the current one first."""
     return b"".join(base64.b64encode(key) + b"\n" for key in keys)
 
 
 def decode_keys(data: bytes) -> list[bytes]:
-    """The keys of a key file. Raises DecodeError, which never quotes it."""
+    """Return the keys of a key file. Raises DecodeError, which never quotes the file."""
     try:
         keys = [base64.b64decode(line, validate=True) for line in text_of(data).split()]
     except (ValueError, DecodeError):
@@ -41,36 +54,105 @@ def decode_keys(data: bytes) -> list[bytes]:
     return keys
 
 
-def encrypted(archive: Iterable[bytes], key: bytes, token_bytes: Callable[[int], bytes]) -> Iterator[bytes]:
-    """The backup of an archive, in pieces."""
+def merged_keys(*key_lists: Iterable[bytes]) -> list[bytes]:
+    """Return the keys in their order, each once, and no more than a key file holds."""
+    return list(dict.fromkeys(itertools.chain(*key_lists)))[:KEYS_MAX]
+
+
+def public_key_of(key: bytes) -> bytes:
+    """Return the public key that belongs to a line of the key file."""
+    return _private_key(key).public_key().public_bytes_raw()
+
+
+def encrypted(
+    archive: Iterable[bytes], public_key: bytes, file_key: bytes, token_bytes: Callable[[int], bytes]
+) -> Iterator[bytes]:
+    """Yield the backup of an archive. `file_key` is random and new. Raises ValueError for an invalid public key."""
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    cipher, header = AESGCM(key), MAGIC + _id_of(key) + token_bytes(RANDOM_BYTES)
+    wrapped_key = _suite().encrypt(file_key, X25519PublicKey.from_public_bytes(public_key), info=FORMAT_2)
+    header = FORMAT_2 + _id_of(public_key) + wrapped_key
+    cipher, checksum = AESGCM(file_key), hashlib.sha256(header)
     yield header
     for number, block in enumerate(_blocks(archive, itertools.repeat(BLOCK_BYTES))):
         nonce = token_bytes(NONCE_BYTES)
-        yield nonce + cipher.encrypt(nonce, block, header + number.to_bytes(8))
+        sealed = nonce + cipher.encrypt(nonce, block, header + number.to_bytes(8))
+        checksum.update(sealed)
+        yield sealed
+    yield checksum.digest()
 
 
 def decrypted(backup: Iterable[bytes], keys: Sequence[bytes]) -> Iterator[bytes]:
-    """The archive in a file that begins with MAGIC, in pieces. Raises DecodeError with the cause and the cure."""
+    """Yield the archive in a file that begins with MAGIC. Raises DecodeError with the cause and the fix."""
+    return _decrypted(backup, lambda header: _file_key(header, keys))
+
+
+def decrypted_with_file_key(backup: Iterable[bytes], file_key: bytes) -> Iterator[bytes]:
+    """Yield the archive in a backup that the caller has just encrypted. Raises DecodeError."""
+    return _decrypted(backup, lambda header: file_key)
+
+
+def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield a backup of format 2 up to its checksum, and verify that. Needs no key. Raises DecodeError."""
+    checksum, rest = hashlib.sha256(), b""
+    for piece in backup:
+        rest += piece
+        content, rest = rest[:-CHECKSUM_BYTES], rest[-CHECKSUM_BYTES:]
+        checksum.update(content)
+        yield content
+    if rest != checksum.digest():
+        raise DecodeError(DAMAGED)
+
+
+def _decrypted(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    blocks = _blocks(backup, itertools.chain([HEADER_BYTES], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES)))
-    if len(header := next(blocks)) < HEADER_BYTES:
+    pieces = _blocks(backup, itertools.chain([len(FORMAT_2)], itertools.repeat(BLOCK_BYTES)))
+    first_line = next(pieces)
+    if first_line not in HEADER_BYTES:
+        if first_line.startswith(MAGIC) and first_line[len(MAGIC) :].strip().isdigit() and first_line.endswith(b"\n"):
+            raise DecodeError("a later release of pyconsul saved it: open it with that release")
         raise DecodeError(DAMAGED)
+    pieces = itertools.chain([first_line], pieces)
+    if first_line == FORMAT_2:
+        pieces = without_checksum(pieces)
+    header_bytes = HEADER_BYTES[first_line]
+    blocks = _blocks(pieces, itertools.chain([header_bytes], itertools.repeat(NONCE_BYTES + BLOCK_BYTES + TAG_BYTES)))
+    if len(header := next(blocks)) < header_bytes:
+        raise DecodeError(DAMAGED)
+    try:
+        cipher = AESGCM(file_key_of(header))
+        for number, block in enumerate(blocks):
+            yield cipher.decrypt(block[:NONCE_BYTES], block[NONCE_BYTES:], header + number.to_bytes(8))
+    except (InvalidTag, ValueError):
+        raise DecodeError(DAMAGED) from None
+
+
+def _file_key(header: bytes, keys: Sequence[bytes]) -> bytes:
     if not keys:
         raise DecodeError(f"it is an encrypted backup: give its cluster's {KEY_FILE} with -backup-key-file")
-    key = next((each for each in keys if header.startswith(MAGIC + _id_of(each))), None)
-    if key is None:
-        raise DecodeError(f"it was saved with another key: give the {KEY_FILE} of the server that saved it")
-    cipher = AESGCM(key)
-    for number, block in enumerate(blocks):
-        try:
-            yield cipher.decrypt(block[:NONCE_BYTES], block[NONCE_BYTES:], header + number.to_bytes(8))
-        except (InvalidTag, ValueError):
-            raise DecodeError(DAMAGED) from None
+    for key in keys:
+        if header.startswith(FORMAT_1 + _id_of(key)):
+            return key
+        if header.startswith(FORMAT_2 + _id_of(public_key_of(key))):
+            return _suite().decrypt(header[WRAPPED_KEY_AT:], _private_key(key), info=FORMAT_2)
+    raise DecodeError(f"it was saved with another key: give the {KEY_FILE} that its cluster used at that time")
+
+
+def _suite() -> Suite:
+    from cryptography.hazmat.primitives import hpke
+
+    return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+
+
+def _private_key(key: bytes) -> X25519PrivateKey:
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+    from cryptography.hazmat.primitives.hashes import SHA256
+    from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+    return X25519PrivateKey.from_private_bytes(HKDF(SHA256(), KEY_BYTES, salt=None, info=FORMAT_2).derive(key))
 
 
 def _id_of(key: bytes) -> bytes:
@@ -78,7 +160,7 @@ def _id_of(key: bytes) -> bytes:
 
 
 def _blocks(pieces: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
-    """Blocks of these sizes, and a last one that is shorter, if only empty."""
+    """Yield blocks of these sizes, and a last one that is shorter and may be empty."""
     buffer, size = bytearray(), next(sizes)
     for piece in pieces:
         buffer += piece

@@ -2,12 +2,14 @@
 
 import asyncio
 import errno
+import hmac
 
 import pytest
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.enrollment.backup_folder import RESERVE_BYTES_MAX
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.wire.backup import encode_keys, public_key_of
 from tests.sim.backup_support import FOLDER, backups, findings, state_in
 from tests.sim.enrollment_support import ROUTES, simulate
 
@@ -102,8 +104,8 @@ def test_a_backup_that_is_read_back_damaged_replaces_none(monkeypatch):
     simulate(scenario)
 
 
-@pytest.mark.long
-def test_servers_share_a_key_that_only_the_removal_of_one_replaces_and_save_after_each_rotation():
+@pytest.mark.heavy
+def test_the_first_key_opens_the_backups_of_a_server_that_joined_after_the_founder_was_removed():
     async def scenario(site):
         first, second, third, _ = await site.whole()
         (key,) = {site.read(node, "backup.key") for node in (first, second, third)}
@@ -111,16 +113,56 @@ def test_servers_share_a_key_that_only_the_removal_of_one_replaces_and_save_afte
         await site.settled()
         await asyncio.sleep(2)
         ca_key = site.grant(first)["Trust"]["Authorities"][0]["Key"].splitlines()[1].encode()
-        before = backups(site, second)[-1]
-        assert ca_key in state_in(site, second, before, key)
+        assert ca_key in state_in(site, second, backups(site, second)[-1], key)
 
-        assert (await site.ok(f"DELETE {ROUTES}machines", {"Subject": "n3"}))["ReplacesBackupKey"]
+        first.kill()
+        await site.serving(second)
+        assert (await site.ok(f"DELETE {ROUTES}machines", {"Subject": "n1"}))["KnewBackupKey"]
         await site.settled()
+        new = await site.join(await site.token("server"), retry_join=[second.ip])
+        await asyncio.sleep(10)
+        seed = site.grant(new)["Trust"]["Seeds"][0].encode()
+        for node in (second, new):
+            assert site.read(node, "backup.key") == key
+            assert seed in state_in(site, node, backups(site, node)[-1], key)
+
+    simulate(scenario)
+
+
+def test_the_key_that_release_0_3_0_derives_stays_the_key():
+    async def scenario(site):
+        node = await site.found()
+        await asyncio.sleep(6)
+        earlier = encode_keys([hmac.digest(site.grant(node)["Trust"]["Seeds"][0].encode(), b"backup", "sha256")])
+        assert site.read(node, "backup.key") == earlier.decode()
+        assert state_in(site, node, backups(site, node)[0], earlier.decode())
+
+    simulate(scenario)
+
+
+def test_a_replaced_key_is_on_no_server_and_no_restore_brings_the_old_one_back():
+    async def scenario(site):
+        node = await site.found(backup=OFTEN)
+        await asyncio.sleep(6)
+        old_key, snapshot, key = site.read(node, "backup.key"), await site.snapshot(), bytes(range(32))
+        for invalid in ("", "no hex", "00" * 32):
+            assert "X25519" in (await site.said(f"PUT {ROUTES}backup-key", {"Subject": invalid}))[1]
+        await site.ok(f"PUT {ROUTES}backup-key", {"Subject": public_key_of(key).hex()})
         await asyncio.sleep(2)
+        assert state_in(site, node, backups(site, node)[-1], encode_keys([key]).decode())
+
+        node.kill(power_loss=True)
+        node.start()
+        await site.serving(node)
+        await site.ok("PUT /v1/snapshot", snapshot)
+        await asyncio.sleep(25)
+        newest = backups(site, node)[-1]
+        assert public_key_of(key).hex().encode() in state_in(site, node, newest, encode_keys([key]).decode())
         with pytest.raises(DecodeError, match="another key"):
-            state_in(site, second, backups(site, second)[-1], site.read(third, "backup.key"))
-        assert state_in(site, second, backups(site, second)[-1], site.read(first, "backup.key"))
-        assert state_in(site, second, before, site.read(first, "backup.key"))
+            state_in(site, node, newest, old_key)
+        assert not site.files(node).exists(f"{DATA_DIR}/backup.key")
+        assert site.read(node, "backup.key.old") == old_key
+        assert not (await site.ok(f"GET {ROUTES}backup-key"))["PrivateKeys"]
 
     simulate(scenario)
 

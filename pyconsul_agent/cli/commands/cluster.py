@@ -143,6 +143,8 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
     context.say(f"Removed {arguments[0]}")
     if begun.get("ReplacesBackupKey"):
         context.say("It knew the backups' key, which is replaced: copy backup.key again, since new backups need it")
+    elif begun.get("KnewBackupKey"):
+        context.say("Your copy of backup.key stays valid. If the server was stolen, run `cluster rotate backup`")
     return 0
 
 

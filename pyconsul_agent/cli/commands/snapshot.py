@@ -6,12 +6,21 @@ import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from typing import IO
 from urllib.parse import quote
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator, Snapshots
+from pyconsul_agent.cli.archives import (
+    BACKUP_KEY_FILE,
+    create_private_file,
+    open_archive,
+    open_state,
+    pieces_of,
+    read_archive,
+    sync_directory_of,
+)
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
@@ -22,12 +31,10 @@ from pyconsul_agent.cli.terminal import Counted, Progress
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import DecodeError, naming
 from pyconsul_agent.structs.raft import SnapshotMeta
-from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.go.gojson import Ordered, encode
-from pyconsul_agent.wire.snapshot import ArchiveReader, encode_meta
+from pyconsul_agent.wire.snapshot import encode_meta
 from pyconsul_agent.wire.snapshot_records import Census, Count, census, documents
 
-PIECE_BYTES = 64 * 1024
 NAME_PARTS = ("version", "dc", "node", "status")
 SHARED_KEY_NAME = "consul-ca.key"
 CA_KEY_FILE = Flag(
@@ -35,10 +42,6 @@ CA_KEY_FILE = Flag(
     f"missing. Default: {SHARED_KEY_NAME} beside the archive.", shown="path",
 )  # fmt: skip
 CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
-BACKUP_KEY_FILE = Flag(
-    "backup-key-file", "string", f"The {backup.KEY_FILE} of an enrolled server, if FILE is one of its backups.",
-    shown="path",
-)  # fmt: skip
 CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 
@@ -107,7 +110,7 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
             return context.complain(f"Error encrypting the key of Connect's CA (-ca-in-clear skips that): {reason}")
     try:
         os.replace(unverified, path)
-        _sync_directory(path)
+        sync_directory_of(path)
     except OSError as error:
         return context.complain(f'Error renaming "{unverified}" to "{path}": {_words(error)}')
     context.say(f"Saved and verified snapshot to index {index}")
@@ -117,7 +120,7 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
 def run_restore(context: Context, arguments: Sequence[str]) -> int:
     """Send an archive."""
     path = _file_of(arguments)
-    with _archive(context, path) as file, ExitStack() as temporary:
+    with open_archive(context, path) as file, ExitStack() as temporary:
         try:
             sent = _unsealed(context, file, path, temporary)
         except (OSError, ValueError) as error:
@@ -140,10 +143,10 @@ def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
     if os.path.lexists(out):
         return context.complain(f"{out} exists already: name a new file")
     unverified = f"{out}.unverified"
-    with _archive(context, path) as file, opening("Error writing snapshot file: "):
+    with open_archive(context, path) as file, opening("Error writing snapshot file: "):
         try:
             with Progress(context.err, "Writing", 0) as progress, failing("Error reading snapshot", DecodeError):
-                _write(unverified, _pieces(file), progress)
+                _write(unverified, pieces_of(file), progress)
                 index = meta_of(unverified).index
             os.replace(unverified, out)
         finally:
@@ -166,12 +169,8 @@ def _with_state(
     context: Context, arguments: Sequence[str], show: Callable[[Context, SnapshotMeta, Iterator[bytes]], int]
 ) -> int:
     """Verify the whole archive, then hand its state to `show`."""
-    with _archive(context, _file_of(arguments)) as file, tempfile.TemporaryFile() as state:
-        with failing("Error reading snapshot", DecodeError, OSError):
-            meta = _read(file, state.write)
-        state.seek(0)
-        with failing("Error extracting snapshot data", DecodeError):
-            return show(context, meta, _pieces(state))
+    with open_state(context, _file_of(arguments)) as (meta, state):
+        return show(context, meta, state)
 
 
 def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
@@ -216,18 +215,9 @@ def _seal(context: Context, path: str, *, hints: bool) -> None:
 def _create_key(path: str) -> bool:
     """Whether it was missing. One that exists is never replaced: older archives need it. Raises OSError."""
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        create_private_file(path, new_key_text())
     except FileExistsError:
         return False
-    try:
-        with naming(path), open(descriptor, "wb") as file:
-            file.write(new_key_text())
-            file.flush()
-            fsync(descriptor)
-    except OSError:
-        os.remove(path)
-        raise
-    _sync_directory(path)
     return True
 
 
@@ -235,7 +225,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
     """What to send for an archive, at its start. Raises OSError, ValueError."""
     if not file.seekable():
         piped, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        file.writelines(_pieces(piped))
+        file.writelines(pieces_of(piped))
     try:
         found = ArchivedCA(file)
     except DecodeError:
@@ -265,26 +255,6 @@ def _file_of(arguments: Sequence[str]) -> str:
     return arguments[0]
 
 
-@contextmanager
-def _archive(context: Context, path: str) -> Iterator[IO[bytes]]:
-    """An archive for reading: the file, or what it holds if it is a backup. Raises Failure."""
-    with opening("Error opening snapshot file: "):
-        file = open(path, "rb")  # noqa: SIM115 -- closed below
-    with file:
-        if not file.peek(len(backup.MAGIC)).startswith(backup.MAGIC):
-            yield file
-            return
-        keys: list[bytes] = []
-        with tempfile.TemporaryFile() as plain:
-            with opening(f"Error decrypting {path}: "), failing(f"Error decrypting {path}", DecodeError):
-                if key_path := context.text("backup-key-file"):
-                    with open(key_path, "rb") as key_file:
-                        keys = backup.decode_keys(key_file.read(backup.KEY_FILE_BYTES_MAX))
-                plain.writelines(backup.decrypted(_pieces(file), keys))
-                plain.seek(0)
-            yield plain
-
-
 def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
     """A private file, on the disk on return. Raises OSError; APIError when the pieces end early."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -300,27 +270,7 @@ def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
 def meta_of(path: str) -> SnapshotMeta:
     """Read a whole archive and tell what it is of. Raises OSError, DecodeError when it is damaged."""
     with open(path, "rb") as file:
-        return _read(file, lambda piece: None)
-
-
-def _read(file: IO[bytes], write_state: Callable[[bytes], object]) -> SnapshotMeta:
-    reader = ArchiveReader(write_state)
-    for piece in _pieces(file):
-        reader.feed(piece)
-    return reader.finish()
-
-
-def _pieces(file: IO[bytes]) -> Iterator[bytes]:
-    while piece := file.read(PIECE_BYTES):
-        yield piece
-
-
-def _sync_directory(path: str) -> None:
-    descriptor = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        return read_archive(file, lambda piece: None)
 
 
 def _remove(path: str) -> None:

@@ -13,6 +13,7 @@ from pyconsul_agent.interfaces.http.server.message import Request, Response, bad
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import enrollment
+from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY
 from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.methods import Method
 
@@ -30,11 +31,20 @@ class EnrollmentEndpoints:
     def routes(self) -> list[Route]:
         access = by_servers("acl:write")
         return [
+            Route(f"{PREFIX}backup-key", (("GET", self.backup_key), ("PUT", self.set_backup_key)), access),
             Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
             Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
             Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
             Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
         ]
+
+    async def backup_key(self, request: Request) -> Response:
+        """On an enrolled agent: the key of the backups, with the private keys while the servers hold them."""
+        return await self._answer(request, BACKUP_KEY, OperatorRequest())
+
+    async def set_backup_key(self, request: Request) -> Response:
+        """On an enrolled agent: encrypt later backups to the public key in `Subject`. Use `cluster rotate backup`."""
+        return await self._answer(request, SET_BACKUP_KEY, _body(request))
 
     async def issue(self, request: Request) -> Response:
         """On an enrolled agent: credentials for the name `Subject`, with `Role`, `CSR` and `TTL` in seconds."""

@@ -90,7 +90,7 @@ class Rotation(Family):
                 raise RPCError("no machine of that name is enrolled")
         is_thorough = self._rows.trust().removal == SERVER
         revoked = tuple(each for each in good if self._rows.join_token(each) is None)
-        return replace(self._progress(with_tokens=is_thorough), replaces_backup_key=is_thorough, revoked_tokens=revoked)
+        return replace(self._progress(with_tokens=is_thorough), knew_backup_key=is_thorough, revoked_tokens=revoked)
 
     async def advance(self) -> None:
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""

@@ -15,6 +15,8 @@ from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
+from pyconsul_agent.server.enrollment.backup_keys import BackupKeyEndpoints
+from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.credentials import Issuer
 from pyconsul_agent.server.enrollment.granting import GrantService
 from pyconsul_agent.server.enrollment.machine_list import MachineList
@@ -47,6 +49,7 @@ class EnrollmentService:
         identity_store: IdentityStore,
         lifetime_s: int,
         before_return: Callable[[], Awaitable[None]],
+        backups: Backups,
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
         self._core = core
@@ -65,6 +68,8 @@ class EnrollmentService:
         )
         self._rotation = Rotation(core, rows, self._roll, identity_store, is_ready)
         self._issuer = Issuer(rows, self._roll, now=lambda: identity_store.now, servers=self._gossip_addresses)
+        self._backups = backups
+        self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     def is_client(self, fingerprint: str) -> bool:
@@ -76,7 +81,8 @@ class EnrollmentService:
 
     def endpoints(self) -> list[Endpoint]:
         """See `ServerEnrollment`."""
-        return [*self._admission.endpoints(), *self._rotation.endpoints(), *self._issuer.endpoints()]
+        families = (self._admission, self._rotation, self._issuer, self._backup_key)
+        return [each for family in families for each in family.endpoints()]
 
     def lifetimes(self) -> Iterator[Lifetime]:
         """See `ServerEnrollment`."""
@@ -114,7 +120,7 @@ class EnrollmentService:
     async def establish(self) -> None:
         """See `ServerEnrollment`."""
         async with self._roll.changing():
-            return
+            await self._backups.keys.establish()
 
     async def lead(self) -> None:
         """See `ServerEnrollment`."""

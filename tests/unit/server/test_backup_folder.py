@@ -6,6 +6,10 @@ import pytest
 
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.server.enrollment.backup_folder import RESERVE_BYTES_MAX, BackupFolder
+from pyconsul_agent.server.enrollment.backup_retention import DAY_S, HOUR_S, WEEK_S, Retention
+
+DEFAULT = Retention(retain=None, interval_s=HOUR_S)
+WEDNESDAY_NOON = 1_798_027_200
 
 
 class SmallDisk(RealFiles):
@@ -32,8 +36,42 @@ class SmallDisk(RealFiles):
 )
 def test_what_is_removed_first(tmp_path, times, room, kept):
     files = SmallDisk(room)
-    folder = BackupFolder(files, str(tmp_path), "n1-0")
+    folder = BackupFolder(files, str(tmp_path), "n1-0.backup")
     for time in times:
         files.write_atomic(folder.path_at(time), bytes(10), sync=False)
-    folder.prune(500, retain=4, interval_s=100, state_bytes=0)
+    folder.prune(500, Retention(retain=4, interval_s=100), state_bytes=0)
     assert folder.times(500) == kept
+
+
+def after_saving(times, kept=()):
+    """Return the backups that are left when one is saved at each of these times."""
+    kept = set(kept)
+    for time in times:
+        kept.add(time)
+        kept -= set(DEFAULT.expired(kept, time))
+    return sorted(kept)
+
+
+@pytest.fixture(scope="module")
+def two_months():
+    return after_saving(range(WEDNESDAY_NOON - 60 * DAY_S, WEDNESDAY_NOON + 1, HOUR_S))
+
+
+def test_the_default_keeps_24_hourly_7_daily_and_4_weekly_backups(two_months):
+    last_night = WEDNESDAY_NOON - 13 * HOUR_S
+    hourly = {WEDNESDAY_NOON - hours * HOUR_S for hours in range(24)}
+    daily = {last_night - days * DAY_S for days in range(7)}
+    weekly = {last_night - 2 * DAY_S - weeks * WEEK_S for weeks in range(4)}
+    assert two_months == sorted(hourly | daily | weekly)
+
+
+@pytest.mark.parametrize("error_s", [-3650 * DAY_S, -3 * DAY_S, 30 * DAY_S, 3650 * DAY_S])
+def test_a_backup_with_a_wrong_clock_displaces_at_most_one_of_each_kind(two_months, error_s):
+    kept = after_saving([WEDNESDAY_NOON + error_s + 1], two_months)
+    assert len(set(two_months) - set(kept)) <= 3
+    assert set(two_months[-23:]) <= set(kept)
+
+
+def test_a_clock_that_stays_behind_deletes_none_of_the_later_backups(two_months):
+    year_ago = WEDNESDAY_NOON - 365 * DAY_S
+    assert set(two_months) <= set(after_saving(range(year_ago, year_ago + 3 * DAY_S, HOUR_S), two_months))

@@ -1,0 +1,95 @@
+"""Opens snapshot archives and backups for commands, and writes the files of their keys."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import IO
+
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.failures import failing, opening
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.env.durable import fsync
+from pyconsul_agent.errors import DecodeError, naming
+from pyconsul_agent.structs.raft import SnapshotMeta
+from pyconsul_agent.wire import backup
+from pyconsul_agent.wire.snapshot import ArchiveReader
+
+PIECE_BYTES = 64 * 1024
+BACKUP_KEY_FILE = Flag(
+    "backup-key-file", "string", f"The {backup.KEY_FILE} that opens an enrolled cluster's backups.", shown="path"
+)
+
+
+def read_backup_keys(context: Context) -> list[bytes]:
+    """Return the keys of -backup-key-file, or none without that flag. Raises OSError, DecodeError."""
+    if not (path := context.text("backup-key-file")):
+        return []
+    with open(path, "rb") as file:
+        return backup.decode_keys(file.read(backup.KEY_FILE_BYTES_MAX))
+
+
+@contextmanager
+def open_archive(context: Context, path: str) -> Iterator[IO[bytes]]:
+    """Open an archive for reading, and decrypt it first if it is a backup. Raises Failure."""
+    with opening("Error opening snapshot file: "):
+        file = open(path, "rb")  # noqa: SIM115 -- closed below
+    with file:
+        if not file.peek(len(backup.MAGIC)).startswith(backup.MAGIC):
+            yield file
+            return
+        with tempfile.TemporaryFile() as plain:
+            with opening(f"Error decrypting {path}: "), failing(f"Error decrypting {path}", DecodeError):
+                plain.writelines(backup.decrypted(pieces_of(file), read_backup_keys(context)))
+                plain.seek(0)
+            yield plain
+
+
+@contextmanager
+def open_state(context: Context, path: str) -> Iterator[tuple[SnapshotMeta, Iterator[bytes]]]:
+    """Verify a whole archive or backup, then provide its metadata and its state stream. Raises Failure."""
+    with open_archive(context, path) as file, tempfile.TemporaryFile() as state:
+        with failing("Error reading snapshot", DecodeError, OSError):
+            meta = read_archive(file, state.write)
+        state.seek(0)
+        with failing("Error extracting snapshot data", DecodeError):
+            yield meta, pieces_of(state)
+
+
+def read_archive(file: IO[bytes], write_state: Callable[[bytes], object]) -> SnapshotMeta:
+    """Read a whole archive, and return its metadata. Raises OSError, DecodeError."""
+    reader = ArchiveReader(write_state)
+    for piece in pieces_of(file):
+        reader.feed(piece)
+    return reader.finish()
+
+
+def pieces_of(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the rest of a file."""
+    while piece := file.read(PIECE_BYTES):
+        yield piece
+
+
+def create_private_file(path: str, data: bytes) -> None:
+    """Create a file durably, with mode 0600. Raises OSError, also if it exists."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with naming(path), open(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            fsync(descriptor)
+    except OSError:
+        os.remove(path)
+        raise
+    sync_directory_of(path)
+
+
+def sync_directory_of(path: str) -> None:
+    """Make a file's name durable. Raises OSError."""
+    descriptor = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fsync(descriptor)
+    finally:
+        os.close(descriptor)

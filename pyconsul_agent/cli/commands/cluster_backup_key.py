@@ -1,0 +1,55 @@
+"""`cluster rotate backup`: replaces the key of the backups by one whose private half only the operator has."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Sequence
+
+from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, create_private_file, read_backup_keys
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire import backup
+
+
+def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
+    """Write a new key file, and only then send its public key to the servers."""
+    at_most(arguments, 0)
+    path = context.text("out")
+    if not path:
+        return context.misused("-out with the name of a new file is needed")
+    if os.path.lexists(path):
+        raise Failure(f"{path} exists already: name a new file, and give the old one with -backup-key-file")
+    with opening("Error reading -backup-key-file: "), failing("Error reading -backup-key-file", DecodeError):
+        given = read_backup_keys(context)
+    with failing("Error", APIError):
+        current = ask(context, "GET", "backup-key")
+    new_key = secrets.token_bytes(backup.KEY_BYTES)
+    keys = backup.merged_keys([new_key], map(bytes.fromhex, current["PrivateKeys"] or ()), given)
+    with opening("Error writing the new key, so nothing was changed: "):
+        create_private_file(path, backup.encode_keys(keys))
+    try:
+        ask(context, "PUT", "backup-key", {"Subject": backup.public_key_of(new_key).hex()})
+    except APIError as error:
+        raise Failure(
+            f"Error: {error}. The servers may already use the key in {path}: "
+            f"repeat the command with -backup-key-file {path} and another -out"
+        ) from None
+    context.say(f"Wrote {path}. The servers do not have this key, and new backups open only with it")
+    if current["PublicKey"] not in (backup.public_key_of(key).hex() for key in keys):
+        context.say("Keep the previous key file too: earlier backups need it")
+    return 0
+
+
+ROTATE_BACKUP = Command(
+    "consul cluster rotate backup [options]",
+    "Replaces the key of the backups. The new private key is written only to the file of -out, together with the "
+    "earlier keys that the servers or -backup-key-file have. The servers receive only the public key.",
+    run_rotate_backup,
+    (BACKUP_KEY_FILE, DATA_DIR, Flag("out", "string", "The new key file. It must not exist.", shown="path")),
+    groups="C",
+)

@@ -1,0 +1,196 @@
+"""Keeps the key of a cluster's backups in the state, in `backup.json`, and in `backup.key`.
+
+The key has a row of its own, because a leader of release 0.3.0 would drop a new field of the trust. Each server also
+stores the row in a file, and a leader writes it back when a restore has brought an older row or none.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable
+from functools import partial
+
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, reason_of
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY, BackupKey
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.enrollment import OperatorRequest
+from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
+from pyconsul_agent.wire import backup
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+
+ROW = "pyconsul-enrollment/backup-key"
+RECORD_FILE = "backup.json"
+REPLACED_KEY_FILE = f"{backup.KEY_FILE}.old"
+POLL_S = 1.0
+
+
+class BackupKeys:
+    """Tracks the current key on one server. `failure` says why its files cannot be written."""
+
+    def __init__(self, core: Core, identity_store: IdentityStore) -> None:
+        self.failure = ""
+        self._core = core
+        self._files = core.env.files
+        self._log = core.log.named("backup")
+        self._identity_store = identity_store
+        self._cluster = identity_store.trust.cluster
+        self._rows = Rows(core.store, core.raft, self._cluster)
+        self._newest = self._read_record()
+        self._parsed_row: tuple[SystemMetadataEntry | None, BackupKey] = None, BackupKey()
+        self._derived: tuple[str, BackupKey] = "", BackupKey()
+
+    def current(self) -> BackupKey | None:
+        """Return the key for the next backup, or None while this server is too far behind to know it."""
+        in_state = self._in_state()
+        if in_state.version >= self._newest.version and self._core.raft.settled:
+            self._newest = in_state
+        if self._newest.version:
+            return self._newest
+        own = self._identity_store
+        has_caught_up = self._core.raft.settled and self._rows.trust().generation >= own.trust.generation
+        if own.identity.founding or has_caught_up:
+            return self._derived_from(own.trust.seeds[-1])
+        return None
+
+    async def establish(self) -> None:
+        """Write the current key to the state if the state lacks it. Only the leader can. Raises RPCError."""
+        key = self.current()
+        if key is None:
+            return
+        if not key.version:
+            try:
+                earlier = await self._core.env.blocking(partial(self._read_keys, backup.KEY_FILE))
+            except (OSError, DecodeError):  # `follow` reports it, and keeps a damaged file
+                earlier = []
+            keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), earlier)
+            key = replace(key, version=1, private_keys=tuple(each.hex() for each in keys))
+        if key.version > self._in_state().version:
+            await self._publish(key)
+
+    async def replace_by(self, public_key: bytes) -> BackupKey:
+        """Make this the cluster's key, without a private key on the servers. Only the leader can."""
+        # A restored cluster skips generations, so its keys outrank those that a surviving server has stored.
+        version = max(self._newest.version + 1, self._rows.trust().generation)
+        key = BackupKey(cluster=self._cluster, version=version, public_key=public_key.hex())
+        await self._publish(key)
+        self._log.info("the backup key was replaced, and servers no longer hold the private key")
+        return key
+
+    async def follow(self) -> None:
+        """Keep this server's files up to date, until cancelled."""
+        stored = None
+        while True:
+            if (key := self.current()) is not None and key != stored:
+                try:
+                    await self._core.env.blocking(partial(self._store, key))
+                except OSError as error:
+                    if reason_of(error) != self.failure:
+                        self._log.error("cannot store the backup key, trying again", error=reason_of(error))
+                    self.failure = reason_of(error)
+                else:
+                    stored, self.failure = key, ""
+            await sleep(POLL_S)
+
+    def _derived_from(self, seed: str) -> BackupKey:
+        """Return the key that release 0.3.0 derives from the seed. The first leader of a later release fixes it."""
+        if self._derived[0] != seed:
+            key = hmac.digest(seed.encode(), b"backup", "sha256")
+            public_key = backup.public_key_of(key).hex()
+            self._derived = seed, BackupKey(cluster=self._cluster, public_key=public_key, private_keys=(key.hex(),))
+        return self._derived[1]
+
+    def _in_state(self) -> BackupKey:
+        entry = self._core.store.tables.system_metadata.get(fold(ROW))
+        if entry is not self._parsed_row[0]:
+            self._parsed_row = entry, BackupKey() if entry is None else self._decode(entry.value.encode())
+        return self._parsed_row[1]
+
+    def _decode(self, data: bytes) -> BackupKey:
+        """Return version 0 for the record of another cluster."""
+        key = decode(BackupKey, parse(data))
+        return key if key.cluster == self._cluster else BackupKey()
+
+    async def _publish(self, key: BackupKey) -> None:
+        entry = SystemMetadataEntry(key=ROW, value=gojson.encode(key).decode())
+        await propose(self._core.raft, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=entry))
+        self._newest = key
+
+    def _path(self, name: str) -> str:
+        return f"{self._core.config.data_dir}/{name}"
+
+    def _read_record(self) -> BackupKey:
+        path = self._path(RECORD_FILE)
+        try:
+            return self._decode(self._files.read(path)) if self._files.exists(path) else BackupKey()
+        except (OSError, ValueError, DecodeError):  # the reason could quote a key
+            self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)
+            return BackupKey()
+
+    def _store(self, key: BackupKey) -> None:
+        """Write the record and the key file. No private key is ever deleted, since earlier backups may need it."""
+        if key.version and key != self._read_record():
+            self._files.write_atomic(self._path(RECORD_FILE), gojson.encode(key, pretty=True))
+        if key.private_keys:
+            self._add_keys(backup.KEY_FILE, [bytes.fromhex(each) for each in key.private_keys])
+            return
+        keys = self._keys_or_set_aside(backup.KEY_FILE)
+        if keys and key.public_key not in (backup.public_key_of(each).hex() for each in keys):
+            # Under its usual name, an operator would take the file for the key of new backups.
+            self._add_keys(REPLACED_KEY_FILE, keys)
+            self._files.remove(self._path(backup.KEY_FILE))
+
+    def _add_keys(self, name: str, keys: list[bytes]) -> None:
+        stored = self._keys_or_set_aside(name)
+        if (merged := backup.merged_keys(keys, stored)) != stored:
+            self._files.write_atomic(self._path(name), backup.encode_keys(merged))
+
+    def _keys_or_set_aside(self, name: str) -> list[bytes]:
+        try:
+            return self._read_keys(name)
+        except DecodeError:  # its other lines may be the only keys of earlier backups
+            self._files.rename(self._path(name), self._path(f"{name}.damaged"))
+            return []
+
+    def _read_keys(self, name: str) -> list[bytes]:
+        if not self._files.exists(self._path(name)):
+            return []
+        return backup.decode_keys(self._files.read(self._path(name), bytes_max=backup.KEY_FILE_BYTES_MAX))
+
+
+class BackupKeyEndpoints(Family):
+    """Serves `cluster rotate backup` on the leader."""
+
+    def __init__(self, keys: BackupKeys, machines: MachineList, is_ready: Callable[[], bool]) -> None:
+        self._keys = keys
+        self._machines = machines
+        self._is_ready = is_ready
+
+    @serves(BACKUP_KEY)
+    async def read(self, request: OperatorRequest) -> BackupKey:
+        """Return the current key, with the private keys if the servers hold them."""
+        if not self._is_ready() or (key := self._keys.current()) is None:
+            raise NoLeader
+        return key
+
+    @serves(SET_BACKUP_KEY)
+    async def set(self, request: OperatorRequest) -> BackupKey:
+        """Encrypt all later backups to the public key in `subject`."""
+        try:
+            public_key = bytes.fromhex(request.subject)
+            next(backup.encrypted([], public_key, bytes(backup.KEY_BYTES), bytes))  # fails for a key of low order too
+        except ValueError:
+            raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`") from None
+        async with self._machines.changing() as trust:
+            key = await self._keys.replace_by(public_key)
+            await self._machines.publish(trust)  # each server saves a backup after a new generation
+        return key

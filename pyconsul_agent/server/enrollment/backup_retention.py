@@ -1,0 +1,59 @@
+"""Decides which backups to delete. Pure.
+
+The rules count the hours, days and weeks that have a backup, and not the time since a backup was saved. So neither a
+clock that jumps nor a long outage makes all backups too old at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import pairwise
+
+from pyconsul_agent.record import Record
+
+HOUR_S, DAY_S, WEEK_S = 3600, 86400, 7 * 86400
+FIRST_MONDAY = 4 * DAY_S
+NEWEST_KEPT, HOURS_KEPT, DAYS_KEPT, WEEKS_KEPT = 24, 24, 7, 4
+
+
+class Retention(Record, kw_only=True):
+    """Keeps `retain` backups, or the hourly, daily and weekly ones if that is None."""
+
+    retain: int | None
+    interval_s: float = 0.0
+
+    def expired(self, times: Iterable[int], now: int) -> list[int]:
+        """Return the times of the backups to delete."""
+        ordered = oldest_first(times, now)
+        if self.retain is not None:
+            kept = self._newest(ordered, self.retain)
+        else:
+            kept = self._newest(ordered, NEWEST_KEPT) | _periodic([time for time in ordered if time <= now])
+            # Either the clock was ahead when these were saved, or it is behind now and they are the good ones.
+            kept |= _periodic([time for time in ordered if time > now])
+        return [time for time in ordered if time not in kept]
+
+    def _newest(self, ordered: list[int], count: int) -> set[int]:
+        """Drop first the backups that closely follow another, so that the saves after rotations shorten no history."""
+        kept = list(ordered)
+        while len(kept) > count:
+            extras = (time for before, time in pairwise(kept[:-1]) if 0 < time - before < self.interval_s / 2)
+            kept.remove(next(extras, kept[0]))
+        return set(kept)
+
+
+def oldest_first(times: Iterable[int], now: int) -> list[int]:
+    """Sort the times of backups. Those in the future count as the oldest, since they were saved before this moment."""
+    return sorted(times, key=lambda time: (time <= now, time))
+
+
+def _periodic(times: list[int]) -> set[int]:
+    """Return the last backup of each recent hour, and of each recent day and week before the newest backup's."""
+    hours = _last_of_each(HOUR_S, times)[-HOURS_KEPT:]
+    days = _last_of_each(DAY_S, times)[:-1][-DAYS_KEPT:]
+    weeks = _last_of_each(WEEK_S, times)[:-1][-WEEKS_KEPT:]
+    return {*hours, *days, *weeks}
+
+
+def _last_of_each(period_s: int, times: list[int]) -> list[int]:
+    return list({(time - FIRST_MONDAY) // period_s: time for time in times}.values())

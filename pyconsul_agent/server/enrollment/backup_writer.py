@@ -1,0 +1,59 @@
+"""Saves a server's state as a file in a backup directory, without blocking the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
+from pyconsul_agent.server.enrollment.backup_retention import Retention
+from pyconsul_agent.wire import backup
+from pyconsul_agent.wire.snapshot import write_archive
+
+STEPS_AT_ONCE = 16
+
+
+class BackupWriter:
+    """Saves into one folder, one backup at a time."""
+
+    def __init__(self, core: Core, folder: BackupFolder, retention: Retention) -> None:
+        self._core = core
+        self._folder = folder
+        self._retention = retention
+        self._log = core.log.named("backup")
+        self._worker = core.env.blocking.worker("backups")
+        self._state_bytes = 0
+
+    async def save(self, public_key: bytes | None) -> str:
+        """Save and verify a backup, delete the expired ones, and return its path.
+
+        Without a key the file is an ordinary archive. Raises OSError and ConsulError.
+        """
+        folder, token_bytes = self._folder, self._core.env.token_bytes
+        time = await self._worker(partial(folder.prepare, self._core.agreed_time.estimate_s(), self._state_bytes))
+        source = await self._core.raft.open_snapshot()
+        try:
+            self._state_bytes = size = source.meta.size
+            content: Iterable[bytes] = write_archive(source.meta, source.chunks(), time)
+            archive_in: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
+            if public_key is not None:
+                file_key = token_bytes(backup.KEY_BYTES)
+                content = backup.encrypted(content, public_key, file_key, token_bytes)
+                archive_in = partial(backup.decrypted_with_file_key, file_key=file_key)
+            await self.carry_out(folder.saving(content, archive_in, time, size))
+        finally:
+            with suppress(OSError):  # the next save tries again
+                await self._worker(folder.discard)
+            await source.close()
+        self._log.info("backup saved and verified", path=folder.path_at(time), index=source.meta.index)
+        for path in await self._worker(partial(folder.prune, time, self._retention, size)):
+            self._log.warn("a backup is removed early, since its disk is nearly full", path=path)
+        return folder.path_at(time)
+
+    async def carry_out(self, steps: Iterator[object]) -> None:
+        """Run the steps on the worker in portions, so that a shutdown need not wait for all."""
+        while await self._worker(lambda: list(islice(steps, STEPS_AT_ONCE))):
+            continue
