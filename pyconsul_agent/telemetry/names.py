@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from pyconsul_agent.telemetry.registry import Declared
 
+WITHOUT_DEFAULT = frozenset({"backup.age_seconds"})
+
 
 def _all(kind: str, *rows: tuple[str, str]) -> tuple[Declared, ...]:
-    return tuple(Declared(name, kind, about) for name, about in rows)
+    return tuple(Declared(name, kind, about, has_default=name not in WITHOUT_DEFAULT) for name, about in rows)
 
 
 _USAGE = (

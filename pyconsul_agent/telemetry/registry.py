@@ -158,6 +158,8 @@ class Declared(Record):
     name: str
     kind: str
     help: str
+    has_default: bool = True
+    """False if it is shown only once it has a value, because 0 would be a false report."""
 
 
 class Registry:
@@ -277,7 +279,12 @@ class Registry:
                 else:
                     quantiles = series.recent.quantiles() if series.recent is not None else [math.nan] * len(QUANTILES)
                     lines += text_format.summary_lines(name, series.key[1], quantiles, total, count)
-        return text_format.text(sorted(families.items()))
+        hidden = {
+            text_format.plain_name(f"{self._prefix}.{each.name}") for each in self._declared if not each.has_default
+        }
+        return text_format.text(
+            sorted((name, each) for name, each in families.items() if each.lines or name not in hidden)
+        )
 
     def _now(self) -> Interval:
         second = self._wall_ns() // 1_000_000_000

@@ -194,9 +194,11 @@ def test_backups_go_to_the_folder_that_is_configured():
 
 def test_an_interval_of_0_switches_backups_off():
     async def scenario(site):
-        node = await site.found(backup={"interval": "0s"})
+        node = await site.found(backup={"interval": "0s"}, telemetry={"prometheus_retention_time": "60s"})
         await asyncio.sleep(130)
         assert not site.files(node).exists(f"{DATA_DIR}/backups")
         assert await findings(site, node) == {}
+        status, metrics = await site.said("GET /v1/agent/metrics?format=prometheus")
+        assert (status, "history_bytes" in metrics, "backup_age_seconds" in metrics) == (200, True, False)
 
     simulate(scenario)
