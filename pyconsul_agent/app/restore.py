@@ -66,7 +66,7 @@ async def restored(
     survivors = await _survivors(saved, exchange, seeds)
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
-    if now < saved.trust.begins:
+    if now < certificates.start_of(saved.trust.authorities[0].certificate):
         raise ConfigError("-restore: by this machine's clock the archive's cluster is not founded yet: set the clock")
     others = {each: node.address for each, node in saved.nodes.items() if each != name}
     awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))

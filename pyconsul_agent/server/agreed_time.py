@@ -59,6 +59,11 @@ class AgreedTime:
         """Return `estimate_ns` in seconds."""
         return self.estimate_ns() // 10**9
 
+    def certain_s(self) -> int:
+        """Return `now_ns` in seconds, or 0 while it is unconfirmed. For work that cannot be undone and can wait."""
+        now_s = self.now_ns() // 10**9
+        return 0 if self.is_unconfirmed else now_s
+
     @property
     def is_unconfirmed(self) -> bool:
         """Whether this server has just started alone. It then cannot tell a wrong clock from a long outage."""

@@ -54,6 +54,10 @@ class Peer(Record, kw_only=True):
     """How often its answers have stopped and come back lately."""
 
 
+CA_REPLACEMENT = "ca-replacement"
+"""The family of the lifetime that ends when an enrolled cluster replaces its CA."""
+
+
 class Lifetime(Record):
     """When a certificate is valid, in seconds since 1970. `family` begins the kinds of its findings."""
 
@@ -79,6 +83,8 @@ class BackupStatus(Record, kw_only=True):
     age_s: float | None = None
     is_overdue: bool = False
     failure: str = ""
+    copy_failure: str = ""
+    """Why the last attempt to copy them to S3 failed."""
 
 
 class ServerObservations(Record, kw_only=True):

@@ -8,6 +8,7 @@ from pyconsul_agent.env.pem import certificates as der_of
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.runtime.enrollment.certificates import request_for
+from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
 from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, simulate
@@ -111,6 +112,7 @@ def test_credentials_end_no_later_than_the_ca_is_replaced():
         await asyncio.sleep(5)
         assert await current(site) == {"ann": True}
         await asyncio.sleep(6)
+        await asyncio.sleep(JUMP_HOLD_S)
         assert any("rotation: stage=spread" in line for line in site.log)
 
     simulate(scenario)

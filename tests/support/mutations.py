@@ -277,7 +277,7 @@ MUTANTS = (
     Mutant("stored_spelling_of_a_node_not_judged", "server/acl/catalog.py", " and (known is None or authorizer.node_write(known.node))", "", "names"),
     Mutant("envoy_json_of_upstreams_not_judged", "structs/unsupported.py", "for config in configs for key", "for config in configs[:1] for key", "names"),
     # --- enrollment ---------------------------------------------------------------------------------------------
-    Mutant("ca_is_never_renewed", "server/enrollment/rotation.py", "elif self._identity_store.now < due:", "else:", "storms"),
+    Mutant("ca_is_never_renewed", "server/enrollment/rotation.py", "elif self._identity_store.now < due or self._agreed_time.certain_s() < due:", "else:", "storms"),
     Mutant("new_ca_signs_before_it_is_spread", "server/enrollment/stages.py", "    return replace(trust, stage=SPREAD)", "    return replace(trust, authorities=trust.authorities[-1:], gossip_keys=trust.gossip_keys[-1:], stage=DROP)", "rotation"),
     Mutant("stage_waits_for_nobody", "server/enrollment/rotation.py", "if not is_late and not all(", "if False and not all(", "rotation"),
     Mutant("server_does_not_renew_itself", "server/enrollment/service.py", "elif own.renewal_in_s == 0:", "elif False:", "storms"),

@@ -74,11 +74,15 @@ KINDS: Mapping[str, Kind] = {
     ),
     "connect-ca-missing": Kind("Read the leader's log, and repair the CA's provider.", HOLD_S),
     "connect-ca-expired": _ROTATE,
-    "connect-ca-not-yet-valid": _CHECK_CLOCK,
+    "connect-ca-not-yet-valid": Kind(
+        "Correct the machine's clock. If the root was created with a clock that was ahead, rotate it with "
+        "`connect ca set-config -force-without-cross-signing` and a new key."
+    ),
     "credentials-expired": _NEW_CREDENTIALS,
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
+    "backup-copy-failing": Kind("Check backup.s3, the credentials and their rights, and that the store is reachable."),
     "data-set-aside": Kind("Take from it what you need, as the manual's page on backups says, and remove the folder."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(
@@ -91,6 +95,10 @@ KINDS: Mapping[str, Kind] = {
         "Nobody runs some external checks; `troubleshoot` on a server names their nodes.",
     ),
     "ca-expiring": _NEW_CA,
+    "ca-replacement-due": Kind(
+        "Run `cluster rotate ca` at a time that suits you, then give the new CA to every program that has a copy of "
+        "ca.pem. Enrolled agents and enrollment.ca_copy follow automatically."
+    ),
     "certificate-expiring": _NEW_CERTIFICATE,
     "connect-ca-expiring": _ROTATE,
     "credentials-expiring": _NEW_CREDENTIALS,

@@ -8,7 +8,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
-from pyconsul_agent.structs.observations import ACLS_OFF, OWN_NODE, Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, CA_REPLACEMENT, OWN_NODE, Observations, Peer
 from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED
 
@@ -42,6 +42,13 @@ class Fault(Record):
 def _lifetimes(seen: Observations) -> Iterator[Fault]:
     placed = [(seen.node, each) for each in seen.lifetimes] + [("", each) for each in seen.server.lifetimes]
     for node, life in placed:
+        if life.family == CA_REPLACEMENT:
+            if 0 < life.ends - seen.wall_s < life.warned_s:
+                summary = (
+                    f"{life.what} will be replaced at {_time(life.ends)}. Copies of its certificate then stop working."
+                )
+                yield Fault("ca-replacement-due", WARNING, node, summary)
+            continue
         if life.ends <= seen.wall_s:
             state, severity, words = "expired", CRITICAL, f"expired at {_time(life.ends)}"
         elif life.begins > seen.wall_s:
@@ -182,6 +189,9 @@ def _backups(seen: Observations) -> Iterator[Fault]:
         yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and saving one fails ({failure}).")
     elif seen.backups.is_overdue:
         yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
+    if seen.backups.copy_failure:
+        summary = f"It cannot copy its backups to S3 ({seen.backups.copy_failure})."
+        yield Fault("backup-copy-failing", WARNING, seen.node, summary)
     for folder in seen.set_aside[:LISTED_MAX]:
         summary = f"Its data from before the restore is in {folder}, and may hold writes that the backup lacked."
         yield Fault("data-set-aside", WARNING, seen.node, summary, folder)

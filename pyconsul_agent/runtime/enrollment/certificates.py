@@ -18,6 +18,7 @@ from pyconsul_agent.structs.enrollment import AUDIENCE, Authority, Trust
 
 YEAR_S = 365 * 86400
 AUTHORITY_LIFE_S = 5 * YEAR_S
+BACKDATED_S = 86400
 SUCCESSION_MAX = 64
 """A machine may miss one CA less than this."""
 
@@ -37,8 +38,18 @@ def end_of(certificate: str) -> int:
     return int(issuing.load_certificate(certificate).not_valid_after_utc.timestamp())
 
 
+def start_of(certificate: str) -> int:
+    """Return when a certificate becomes valid."""
+    return int(issuing.load_certificate(certificate).not_valid_before_utc.timestamp())
+
+
 def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Authority:
-    """A CA for AUTHORITY_LIFE_S from now. With the `key` of another it stands for that one."""
+    """A CA for AUTHORITY_LIFE_S from now. With the `key` of another it stands for that one.
+
+    It is valid now, even if `begins` comes from a founder whose clock was ahead.
+    """
+    if begins > now:
+        begins = now - BACKDATED_S
     key = key or issuing.make_key()
     template = issuing.Template(
         serial=x509.random_serial_number(),
@@ -65,7 +76,7 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int) -> str:
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
         public_key=key,
-        validity=_validity(trust.begins, ends),
+        validity=_validity(min(trust.begins, start_of(signer.certificate)), ends),
         names=[x509.DNSName(name), x509.DNSName("localhost"), *loopback],
         purposes=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
     )

@@ -11,10 +11,10 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import uuid_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment.certificates import BACKDATED_S
 from pyconsul_agent.structs.enrollment import SERVER, Authority, Grant, Trust
 
 SECRET_BYTES = 32
-BACKDATED_S = 86400
 ADMIN, DNS = "admin", "dns"
 """Purposes of tokens. That of a node's token is the fingerprint of its key."""
 
@@ -54,7 +54,7 @@ def server_proof(trust: Trust, fingerprint: str) -> str:
 def make_grant(trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int) -> Grant:
     """With a new certificate. `trust` is a server's."""
     ends = now + lifetime_s
-    trust = replace(trust, authorities=tuple(_lasting(each, trust.begins, now, ends) for each in trust.authorities))
+    trust = replace(trust, authorities=tuple(_lasting(each, now, ends) for each in valid_now(trust, now).authorities))
     return Grant(
         role=role,
         certificate=certificates.sign(trust, role, key, ends),
@@ -66,11 +66,24 @@ def make_grant(trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: in
     )
 
 
-def _lasting(authority: Authority, begins: int, now: int, until: int) -> Authority:
+def valid_now(trust: Trust, now: int) -> Trust:
+    """Return the trust with CAs that are valid now. Those of a clock that was ahead keep their key and their end."""
+    authorities = []
+    for each in trust.authorities:
+        if certificates.start_of(each.certificate) > now:
+            created = certificates.end_of(each.certificate) - certificates.AUTHORITY_LIFE_S
+            each = certificates.make_authority(now - BACKDATED_S, created, issuing.load_key(each.key))
+        authorities.append(each)
+    return replace(trust, authorities=tuple(authorities))
+
+
+def _lasting(authority: Authority, now: int, until: int) -> Authority:
     """A CA that has ended while the cluster was off is extended: its rotation needs a quorum, and that needs TLS."""
     if certificates.end_of(authority.certificate) >= until:
         return authority
-    return certificates.make_authority(begins, now, issuing.load_key(authority.key))
+    return certificates.make_authority(
+        certificates.start_of(authority.certificate), now, issuing.load_key(authority.key)
+    )
 
 
 def _for_clients(trust: Trust) -> Trust:

@@ -75,7 +75,9 @@ class IdentityStore:
         """Until half of the certificate's life is over; 0 also for one made by a clock that was far ahead."""
         grant = self.identity.grant
         left_s = grant.ends - self.now
-        return 0.0 if left_s > 2 * grant.lifetime_s else max(0.0, left_s - grant.lifetime_s / 2)
+        if left_s - grant.lifetime_s > min(grant.lifetime_s, certificates.BACKDATED_S):
+            return 0.0
+        return max(0.0, left_s - grant.lifetime_s / 2)
 
     def take(self, grant: Grant) -> None:
         """Use a grant from now on, unless it is of an earlier generation."""

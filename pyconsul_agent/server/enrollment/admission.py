@@ -55,6 +55,7 @@ class Admission(Family):
         log: Log,
         *,
         now: Callable[[], int],
+        agreed_now: Callable[[], int],
         token_bytes: Callable[[int], bytes],
         is_ready: Callable[[], bool],
     ) -> None:
@@ -62,6 +63,7 @@ class Admission(Family):
         self._roll = roll
         self._log = log
         self._now = now
+        self._agreed_now = agreed_now
         self._token_bytes = token_bytes
         self._is_ready = is_ready
 
@@ -151,7 +153,7 @@ class Admission(Family):
             stored = self._rows.join_tokens()
             is_full = len(stored) >= JOIN_TOKENS_MAX
             for old in stored:
-                if old.ends + (0 if is_full else ENDED_KEPT_S) <= now:
+                if old.ends + (0 if is_full else ENDED_KEPT_S) <= self._agreed_now():
                     await self._rows.delete(old)
             if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
                 raise RPCError(f"there are {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`")

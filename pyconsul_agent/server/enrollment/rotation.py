@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
@@ -28,11 +29,13 @@ from pyconsul_agent.structs.enrollment import (
     Trust,
 )
 from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.structs.observations import CA_REPLACEMENT, Lifetime
 from pyconsul_agent.structs.raft import Suffrage
 
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for living machines; those that miss it return by themselves."""
 FORGOTTEN_LOOK_S = 0.2
+REPLACEMENT_WARNED_S = 28 * 86400
 
 
 class Rotation(Family):
@@ -46,6 +49,7 @@ class Rotation(Family):
         self._store = core.store
         self._directory = core.directory
         self._env = core.env
+        self._agreed_time = core.agreed_time
         self._log = core.log.named("enrollment")
         self._rows = rows
         self._roll = roll
@@ -53,6 +57,13 @@ class Rotation(Family):
         self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
         """Term and generation, since when they last, and when the CA is to be replaced."""
+        self._authority_starts = 0
+
+    def lifetimes(self) -> Iterator[Lifetime]:
+        """Yield the time until the CA is replaced automatically, for the finding that announces it."""
+        trust = self._identity_store.trust
+        if not trust.stage:
+            yield Lifetime(CA_REPLACEMENT, "The agents' CA", 0, stages.rotation_due(trust), REPLACEMENT_WARNED_S)
 
     @serves(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
@@ -71,7 +82,7 @@ class Rotation(Family):
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
                 if trust.removal:
                     raise RPCError("a removal is under way: repeat this when it has ended")
-                now, token_bytes = self._identity_store.now, self._env.token_bytes
+                now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
                 await self._roll.publish(stages.with_new(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._progress()
 
@@ -97,13 +108,17 @@ class Rotation(Family):
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
             self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
+            self._authority_starts = certificates.start_of(trust.authorities[0].certificate)
         since, due = self._seen[2:]
+        if self._identity_store.now < self._authority_starts:
+            await self._backdate_authorities()
+            return
         if trust.stage:
             is_late = now - since > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
             following = (each for each in self._progress().machines if each.is_alive and not each.ends)
             if not is_late and not all(each.is_current for each in following):
                 return
-        elif self._identity_store.now < due:
+        elif self._identity_store.now < due or self._agreed_time.certain_s() < due:
             return
         if trust.stage == DROP:  # only now a removed machine cannot contradict
             for name in trust.leaving:
@@ -121,8 +136,14 @@ class Rotation(Family):
             if is_gone and self._rows.machine(member.name) is None:
                 await self._forget(member.name)
 
+    async def _backdate_authorities(self) -> None:
+        """Move the start of CAs that a fast clock has dated. Their keys stay, so no machine is cut off."""
+        async with self._roll.changing() as trust:
+            await self._roll.publish(grants.valid_now(trust, self._identity_store.now))
+        self._log.warn("the CA was not valid yet by this server's clock, and now starts earlier")
+
     async def _publish_following(self, trust: Trust) -> None:
-        now, token_bytes = self._identity_store.now, self._env.token_bytes
+        now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
         if trust.stage:
             following = stages.following(trust, now, token_bytes)
         else:

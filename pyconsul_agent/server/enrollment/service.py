@@ -64,10 +64,16 @@ class EnrollmentService:
             rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, identity_store
         )
         self._admission = Admission(
-            rows, self._roll, self._log, now=lambda: identity_store.now, token_bytes=env.token_bytes, is_ready=is_ready
+            rows,
+            self._roll,
+            self._log,
+            now=lambda: identity_store.now,
+            agreed_now=core.agreed_time.certain_s,
+            token_bytes=env.token_bytes,
+            is_ready=is_ready,
         )
         self._rotation = Rotation(core, rows, self._roll, identity_store, is_ready)
-        self._issuer = Issuer(rows, self._roll, now=lambda: identity_store.now, servers=self._gossip_addresses)
+        self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
@@ -86,6 +92,7 @@ class EnrollmentService:
 
     def lifetimes(self) -> Iterator[Lifetime]:
         """See `ServerEnrollment`."""
+        yield from self._rotation.lifetimes()
         for each in self._rows.machines():
             if each.ends:
                 yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)

@@ -59,7 +59,7 @@ def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = 
     if gossip or len(trust.gossip_keys) > 1:
         trust = replace(trust, gossip_keys=(*trust.gossip_keys, token_bytes(SECRET_BYTES).hex()))
     if ca or len(trust.authorities) > 1:
-        authority = certificates.make_authority(trust.begins, now)
+        authority = certificates.make_authority(certificates.start_of(trust.authorities[0].certificate), now)
         succession = (*trust.succession, certificates.successor(authority, trust.authorities[0]))
         trust = replace(
             trust, authorities=(*trust.authorities, authority), succession=succession[-certificates.SUCCESSION_MAX :]

@@ -1,0 +1,91 @@
+"""One wrong clock does no lasting harm to an enrolled cluster."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
+from tests.sim.backup_support import backups
+from tests.sim.enrollment_support import ROUTES, YEAR_S, rotate, secrets, simulate
+
+DAY_S = 86400
+
+
+async def kinds(site):
+    return {each["Kind"] for each in (await site.ok("GET /v1/status/diagnosis"))["Findings"] or ()}
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["a jump", "a start"])
+def test_a_lone_server_with_a_clock_years_ahead_keeps_its_ca_and_join_tokens(restarts):
+    async def scenario(site):
+        node = await site.found()
+        token, before = await site.token(), secrets(site, node)
+        if restarts:
+            node.kill()
+        node.host.wall_offset_s += 4 * YEAR_S
+        if restarts:
+            node.start()
+        await asyncio.sleep(30)
+        await site.token()
+        node.host.wall_offset_s -= 4 * YEAR_S
+        await asyncio.sleep(5)
+        assert secrets(site, node) == before
+        await site.join(token)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_leader_whose_clock_stays_ahead_of_the_others_replaces_no_ca_and_misdates_no_backup():
+    async def scenario(site):
+        await site.whole(backup={"interval": "60s"})
+        leader = site.cluster.leader
+        before = secrets(site, leader)
+        leader.host.wall_offset_s += 4 * YEAR_S
+        await asyncio.sleep(JUMP_HOLD_S + 30)
+        assert site.cluster.leader is leader
+        assert secrets(site, leader) == before
+        assert len({path.rpartition("/")[2][:4] for path in backups(site, leader)}) == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("ahead_s", [3 * DAY_S, 30 * DAY_S, 6 * YEAR_S])
+def test_a_cluster_founded_with_a_fast_clock_works_once_the_clock_is_corrected(ahead_s):
+    async def scenario(site):
+        site.offset_s = ahead_s
+        node = await site.found()
+        earlier = await site.join(await site.token())
+        site.jump(-ahead_s)
+        await asyncio.sleep(60)
+        await site.serving(earlier, await site.join(await site.token()))
+        in_state = node.server._enrolling._rows.trust()
+        assert certificates.start_of(in_state.authorities[0].certificate) < site.now
+        await rotate(site, "ca")
+        await site.settled()
+        await site.serving(earlier)
+        assert await kinds(site) == {"connect-ca-not-yet-valid"}
+        new_root = {"Provider": "consul", "Config": {"PrivateKeyBits": 384}, "ForceWithoutCrossSigning": True}
+        await site.ok("PUT /v1/connect/ca/configuration", new_root)
+        await asyncio.sleep(10)
+        assert await kinds(site) == set()
+
+    simulate(scenario)
+
+
+def test_a_finding_announces_the_replacement_of_the_ca_until_it_is_rotated():
+    async def scenario(site):
+        node = await site.found()
+        node.kill()
+        site.jump(3 * YEAR_S - 20 * DAY_S)
+        node.start()
+        await site.serving(node)
+        await asyncio.sleep(10)
+        assert await kinds(site) == {"ca-replacement-due"}
+        await site.ok(f"POST {ROUTES}rotation", {"Subject": "ca"})
+        await site.settled()
+        await asyncio.sleep(10)
+        assert await kinds(site) == set()
+
+    simulate(scenario)
