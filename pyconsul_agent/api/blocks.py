@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import dis
+import functools
 import gc
 import inspect
 from collections.abc import Iterator
 from contextlib import ExitStack
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
+CODES_MAX = 64
 _ENTERING = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
 _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _WRAPPERS = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
@@ -85,6 +87,29 @@ def is_at_checkpoint(frame: FrameType) -> bool:
     the GIL is followed by further instructions first.
     """
     return any(word in _instruction(frame) for word in ("CALL", "RESUME", "JUMP"))
+
+
+def may_skip_a_handler(frame: FrameType) -> bool:
+    """Return whether an exception from another thread could miss a `finally`, `except` or `__exit__` of this frame.
+
+    Python 3.11 and 3.12 raise it after a backward jump, and look up its handler at the instruction before the jump's
+    target. If a loop is the first thing in a `try`, that instruction is outside of the `try`.
+    """
+    unsafe = _unsafe_jumps(frame.f_code)
+    return bool(unsafe) and (frame.f_lasti in unsafe or not is_at_checkpoint(frame))
+
+
+@functools.lru_cache(CODES_MAX)
+def _unsafe_jumps(code: CodeType) -> frozenset[int]:
+    """Return the offsets of the backward jumps that `may_skip_a_handler` describes."""
+    bytecode = dis.Bytecode(code)
+    entries = bytecode.exception_entries  # type: ignore[attr-defined]
+
+    def handler(offset: int) -> int | None:
+        return next((entry.target for entry in entries if entry.start <= offset < entry.end), None)
+
+    jumps = (each for each in bytecode if "JUMP_BACKWARD" in each.opname)
+    return frozenset(each.offset for each in jumps if handler(each.argval - 2) != handler(each.argval))
 
 
 def _instruction(frame: FrameType, offset: int = 0) -> str:

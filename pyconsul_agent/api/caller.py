@@ -10,12 +10,15 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.api.calls import Call, Query, body_of, target_of
 from pyconsul_agent.api.errors import TokenNotFound, refusal
 from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Transport
 from pyconsul_agent.env import boot_clock
+
+if TYPE_CHECKING:
+    from pyconsul_agent.api.connection import Connection
 
 T = TypeVar("T")
 
@@ -25,6 +28,10 @@ class Caller:
 
     preludes: tuple[Callable[[float | None], Coroutine[Any, Any, None]], ...] = ()
     """What must be asked before any further call, each within a time-out: where a new watch of changes begins."""
+    connection: Connection | None = None
+    """The addresses and credentials of its client. None for an agent of this process."""
+    retry_release: Callable[[Any], None] | None = None
+    """Repeats the failed release of a hold. None for a client that is never closed, and so must start no job."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -138,6 +145,7 @@ class Background:
     def __init__(self, name: str, caller: BlockingCaller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
         self._stopped = threading.Event()
         own = BlockingCaller(caller.transport, self._stopped)
+        own.connection, own.retry_release = caller.connection, caller.retry_release
 
         def run() -> None:
             with suppress(_Stopped):
@@ -149,4 +157,13 @@ class Background:
     def stop(self, wait_s: float = 0.0) -> None:
         """It begins no further request. Waits so long for the end of the present one."""
         self._stopped.set()
-        self._thread.join(wait_s)
+        self.join(wait_s)
+
+    def join(self, wait_s: float | None) -> None:
+        """Wait for its end, for at most `wait_s`. Returns at once if the thread itself calls this."""
+        if self._thread is not threading.current_thread():
+            self._thread.join(wait_s)
+
+    def done(self) -> bool:
+        """Return whether it has ended."""
+        return not self._thread.is_alive()

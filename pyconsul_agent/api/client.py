@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
 
@@ -257,17 +258,17 @@ class BlockingClient(BlockingCalls, blocking=True):
         value: str | bytes = b"",
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
-        interrupt: bool = True,
+        interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
         """Hold a lock on `key`: `with consul.lock(...)`. After `timeout` of waiting LockTimeout is raised.
 
-        At a loss `on_lost` is called in another thread, and the block is interrupted unless `interrupt` is False. With
-        `delete_key` the key goes with its last holder.
+        At a loss `on_lost` is called in another thread, and the block is interrupted unless `interrupt` is False. To
+        omit `interrupt` is deprecated, and means True. With `delete_key` the key goes with its last holder.
         """
         hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
-        return BlockingLock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
+        return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
     def semaphore(
         self,
@@ -277,13 +278,13 @@ class BlockingClient(BlockingCalls, blocking=True):
         value: str | bytes = b"",
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
-        interrupt: bool = True,
+        interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
         """A lock that up to `limit` programs hold at a time, with its keys below `prefix`."""
         hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
-        return BlockingLock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
+        return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
     def leading(
         self,
@@ -292,15 +293,20 @@ class BlockingClient(BlockingCalls, blocking=True):
         *,
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
-        interrupt: bool = True,
+        interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
         """Wait to be elected, and lead while the block runs: a lock on `service/<service>/leader`."""
         return self.lock(
-            LEADER_KEY.format(service), value=candidate, ttl=ttl, timeout=timeout, interrupt=interrupt, on_lost=on_lost,
+            LEADER_KEY.format(service),
+            value=candidate,
+            ttl=ttl,
+            timeout=timeout,
+            interrupt=_interrupt(interrupt),
+            on_lost=on_lost,
             delete_key=delete_key,
-        )  # fmt: skip
+        )
 
 
 def _show_groups(kind: type[Calls[Any]], caller: Caller) -> None:
@@ -330,9 +336,21 @@ def _own(
     return {**definition, "Connect": {"Native": True}} if connect else definition
 
 
+def _interrupt(given: bool | None) -> bool:
+    """Return the `interrupt` of a blocking lock, and warn the program's line that has omitted it."""
+    if given is None:
+        text = (
+            "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True: the default, an "
+            "interrupt when the lock is lost, can break the code that it hits, and does not work from Python 3.13 on"
+        )
+        warnings.warn(text, DeprecationWarning, stacklevel=3)
+        return True
+    return given
+
+
 def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool) -> Terms:
     timeout_s = None if timeout is None else seconds_of(timeout)
-    return Terms(name, seconds_of(ttl), timeout_s, deletes_key=deletes_key, marks_session=True)
+    return Terms(name, seconds_of(ttl), timeout_s, deletes_key=deletes_key, marks_session=True, retries_release=True)
 
 
 def _candidate(rows: Any) -> str | None:

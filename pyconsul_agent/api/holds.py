@@ -12,13 +12,17 @@ Each step is a coroutine that waits only through a `Caller`. `locks.py` and the 
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
+from typing import Self
 
+from pyconsul_agent.api import releases
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import MISSING, Call, Options, command, escaped, reading, writing
+from pyconsul_agent.api.contention import Contention
 from pyconsul_agent.api.durations import duration_text
 from pyconsul_agent.api.errors import (
     LockConflict,
@@ -70,6 +74,8 @@ class Terms:
     """Whether the key goes with its last holder."""
     marks_session: bool = False
     """Whether the session's name gets a random suffix, by which it is found when the answer with its ID is lost."""
+    retries_release: bool = False
+    """Whether a release that cannot reach Consul is repeated later (`releases.py`)."""
 
     def __post_init__(self) -> None:
         if self.ttl_s < TTL_S_MIN:
@@ -105,6 +111,7 @@ class Hold(ABC):
         self._renewed = self._seen = self._renew_at = -math.inf
         """When the last successful renewal was sent, when the keys were last read, when the next renewal is due."""
         self._index = 0
+        self._contention = Contention()
         self._lost = "it has not been acquired"
 
     @property
@@ -130,6 +137,7 @@ class Hold(ABC):
         """Return when it is held. Raises LockTimeout, LockConflict, and RequestFailed for what no waiting mends."""
         terms = self._terms
         self._end = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
+        self._contention = Contention()
         if terms.marks_session:
             self._name = f"{terms.session_name} ({os.urandom(8).hex()})"
         try:
@@ -170,9 +178,17 @@ class Hold(ABC):
         await self._keep_session()
         wait_s = max(min(wait_s, min(self._end, self._renew_at) - caller.now()), 0)
         entries = await self._look(caller, wait_s, self._limit_s(wait_s))
+        for earlier in releases.blocking(self.key, entries):
+            await releases.complete(earlier, caller, self._limit_s())
+            entries = await self._look(caller, 0, self._limit_s())
         token, wait_s = self._token(entries), WAIT_S
+        delay_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries))
+        if not token and 0 < delay_s < self._end - caller.now():
+            return delay_s
         if not token and await shielded(caller, self._try(entries), IN_FLIGHT_S):
-            token, wait_s = self._token(await self._look(caller, 0, self._limit_s())), DELAYED_S
+            entries = await self._look(caller, 0, self._limit_s())
+            token = self._token(entries)
+            wait_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries)) or DELAYED_S
         if token and await self._keep_session() and caller.now() < self._renewed + self._valid_s:
             self.fencing_token = token
             return None
@@ -201,7 +217,7 @@ class Hold(ABC):
         body = {
             "Name": self._name, "TTL": duration_text(ttl_s), "NodeChecks": [],
             "Behavior": "delete" if self._terms.deletes_key else self.behavior,
-            "LockDelay": duration_text(min(max(ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)),
+            "LockDelay": duration_text(self._lock_delay_s()),
         }  # fmt: skip
         call = writing("PUT", "/v1/session/create", id_of, {"timeout": self._limit_s()}, body)
 
@@ -212,6 +228,9 @@ class Hold(ABC):
             self._count_from(sent)
 
         await shielded(self._caller, create(), IN_FLIGHT_S)
+
+    def _lock_delay_s(self) -> float:
+        return min(max(self._terms.ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)
 
     async def _renew(self, caller: Caller, limit_s: float) -> bool:
         """False when the session has ended."""
@@ -281,30 +300,59 @@ class Hold(ABC):
         if not self.session:
             return
         try:
+            await self._end_session(limit_s)
+        except ConsulError:
+            self.session = ""
+            raise
+        self.session = ""
+
+    async def _end_session(self, limit_s: float) -> None:
+        try:
             await self._let_go(limit_s)
         except ConsulError as error:
-            if not isinstance(error, RequestTimeout):
+            # To destroy a session that still holds the key starts the lock delay, which a repeated release avoids.
+            is_repeated = self._terms.retries_release and isinstance(error, RequestFailed) and is_passing(error)
+            if not is_repeated and not isinstance(error, RequestTimeout):
                 await self._destroy(self.session, limit_s)
             raise
-        else:
-            await self._destroy(self.session, limit_s)
-        finally:
-            self.session = ""
+        await self._destroy(self.session, limit_s)
 
     async def give_up(self, limit_s: float = GOODBYE_S) -> None:
-        """`release`, and remove what else it has made. A failure is only logged: the end of the TTL releases it too."""
-        had_session = bool(self.session)
+        """`release`, and remove what else it has made. A failure is logged, and repeated if the terms say so."""
+        unreleased = copy.copy(self)
         try:
-            await self.release(limit_s)
-            if had_session and self._terms.deletes_key:
-                await self.clean_up(limit_s)
-            if self._unanswered and self._terms.marks_session:
-                await self._destroy_strays(limit_s)
+            await self._remove_all(limit_s)
         except ConsulError as error:
-            if had_session:
-                LOG.warning("the lock %s could not be released: %r", self.key, error)
-            else:
+            if not unreleased.session:
                 LOG.info("a session for the lock %s may be left until its TTL ends: %r", self.key, error)
+                return
+            LOG.warning("the lock %s could not be released: %r", self.key, error)
+            if self._terms.retries_release:
+                releases.remember(unreleased)
+                if self._caller.retry_release is not None and isinstance(error, RequestFailed):
+                    self._caller.retry_release(unreleased)
+
+    async def _remove_all(self, limit_s: float) -> None:
+        had_session = bool(self.session)
+        await self.release(limit_s)
+        if had_session and self._terms.deletes_key:
+            await self.clean_up(limit_s)
+        if self._unanswered and self._terms.marks_session:
+            await self._destroy_strays(limit_s)
+
+    def blocks(self, entries: list[Entry]) -> bool:
+        """See `releases.Unreleased`."""
+        return any(entry.session == self.session for entry in entries)
+
+    async def release_through(self, caller: Caller, limit_s: float) -> None:
+        """See `releases.Unreleased`. It works on a copy, because a waiter and the client's retry may both call it."""
+        await self.copy_for(caller)._remove_all(limit_s)
+
+    def copy_for(self, caller: Caller) -> Self:
+        """Return a copy that makes its requests through another caller."""
+        other = copy.copy(self)
+        other._caller = caller
+        return other
 
     async def _destroy(self, session: str, limit_s: float) -> None:
         destroy = command("PUT", f"/v1/session/destroy/{escaped(session)}", {"timeout": limit_s})
@@ -362,6 +410,10 @@ class Hold(ABC):
         """Whether nobody holds it."""
 
     @abstractmethod
+    def _has_room(self, entries: list[Entry]) -> bool:
+        """Return whether another holder fits. Raises LockConflict."""
+
+    @abstractmethod
     async def _try(self, entries: list[Entry]) -> bool:
         """Try to take it. False when only a change of the keys can make that worthwhile."""
 
@@ -389,11 +441,16 @@ class LockHold(Hold):
     def _is_unused(self, entry: Entry) -> bool:
         return not entry.session
 
+    def _has_room(self, entries: list[Entry]) -> bool:
+        return not any(entry.session for entry in entries)
+
     async def _try(self, entries: list[Entry]) -> bool:
-        if any(entry.session for entry in entries):
+        if not self._has_room(entries):
             return False
         options: Options = {"timeout": self._limit_s()}
-        await self._caller.perform(write_key(self.key, self._value, self.flags, options, acquire=self.session))
+        began = self._caller.now()
+        if not await self._caller.perform(write_key(self.key, self._value, self.flags, options, acquire=self.session)):
+            self._contention.note_lost_race(self._caller.now() - began)
         return True
 
     async def _let_go(self, limit_s: float) -> None:

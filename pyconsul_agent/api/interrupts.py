@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.api import blocks
 from pyconsul_agent.api.errors import LockLost
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.gc_pause import without_collections
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -31,6 +32,9 @@ SPARED_LOOKS_MAX = 100
 """For so many looks a thread is spared while it is in code that an exception at any instruction leaves broken."""
 FRAGILE = {"threading", "queue", "logging", "contextlib", "importlib", "concurrent", "pyconsul_agent"}
 CAUSES_MAX = 100
+CAN_INTERRUPT = sys.implementation.name == "cpython" and sys.version_info < (3, 13)
+"""Later versions raise the exception at the backward jump of a loop, which no handler may cover. It would then leave
+the function without running any `finally` or `__exit__` (CPython's issues 130279 and 139622)."""
 
 _UNINTERRUPTED: set[CodeType] = set()
 
@@ -81,8 +85,10 @@ class ThreadBlock:
     sent again until the block is left, except while the thread is handling one.
     """
 
-    def __init__(self, caller: FrameType | None) -> None:
-        """`caller` is the frame that calls `__enter__`."""
+    def __init__(self, caller: FrameType | None, key: str) -> None:
+        """`caller` is the frame that calls `__enter__`, and `key` that of the lock."""
+        self._key = key
+        self._has_warned = False
         self._frame = blocks.frame_of_block(caller)
         self._switching = threading.Lock()
         self._spared = 0
@@ -95,7 +101,10 @@ class ThreadBlock:
         """Interrupt the thread that is in the block, if that is safe. Returns the seconds until this is due again."""
         self._complete_exit()
         with self._switching:
-            if self._frame is None or not _has_gil():
+            if self._frame is None:
+                return TICK_S
+            if not CAN_INTERRUPT:
+                self._warn("this version of Python")
                 return TICK_S
             kind = self._kind = self._kind or _interrupt_class(self._raised)
             send = _sender()
@@ -105,6 +114,9 @@ class ThreadBlock:
                 return TICK_S
             if blocks.can_suspend(self._frame) and not blocks.is_at_checkpoint(frames[0]):
                 return TICK_S  # it might yield first
+            if blocks.may_skip_a_handler(frames[0]):
+                self._warn(f"a loop in {frames[0].f_code.co_qualname}")
+                return TICK_S
             if _is_fragile(frames) and self._spared < SPARED_LOOKS_MAX:
                 self._spared += 1
                 return SOON_S
@@ -119,6 +131,16 @@ class ThreadBlock:
             self._frame = None
         self._complete_exit()
         return kind is not None and kind is self._kind
+
+    def _warn(self, culprit: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.warning(
+                "the block of the lost lock %s keeps running, because %s cannot be interrupted safely; "
+                "check `lock.held` in the block",
+                self._key,
+                culprit,
+            )
 
     def _has_arrived(self) -> bool:
         return bool(self._raised) and self._raised[0].__traceback__ is not None
@@ -157,11 +179,6 @@ def _sender() -> Callable[[int, type[BaseException]], object]:
     return lambda thread, kind: set_exception(ctypes.c_ulong(thread), ctypes.py_object(kind))
 
 
-def _has_gil() -> bool:
-    """Without it a thread moves on while it is looked at, and to read its frames can crash the interpreter."""
-    return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
-
-
 def _thread_in(block: FrameType) -> tuple[int, list[FrameType]]:
     """The thread that runs this frame, and its frames from the innermost to this one; none if no thread does."""
     for thread, innermost in _of_all_threads(sys._current_frames).items():
@@ -177,8 +194,8 @@ def _place_of(thread: int) -> tuple[FrameType, int] | None:
 
 
 def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
-    """Whether it is in a finalizer, gives something back, or runs an `except` or `finally` for an interrupt."""
-    if any(frame.f_code in _UNINTERRUPTED or frame.f_code.co_name == "__del__" for frame in frames):
+    """Whether it is in `__del__` or `__exit__`, gives something back, or is handling an interrupt."""
+    if any(frame.f_code in _UNINTERRUPTED or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames):
         return True
     handled = _of_all_threads(sys._current_exceptions).get(thread)
     error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12

@@ -20,6 +20,7 @@ from pyconsul_agent.api.holds import GOODBYE_S, Hold
 from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import despite_interrupt, shielded
+from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.env.timeouts import sleep
 
 JOIN_S = 1.0
@@ -130,6 +131,7 @@ class Lock(_Lock):
         block = TaskBlock(sys._getframe().f_back) if self._interrupt else None
         await self.acquire()
         self._block = block
+        AT_SIGTERM.enter(self, asyncio.current_task())
         return self
 
     async def __aexit__(
@@ -137,7 +139,10 @@ class Lock(_Lock):
     ) -> None:
         block, self._block = self._block, None
         is_stopped = block is not None and block.leave(kind)
-        lost = await self._end()
+        try:
+            lost = await self._end()
+        finally:
+            AT_SIGTERM.leave(self)
         self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
     async def _guard(self, keeper: asyncio.Task[None]) -> None:
@@ -175,7 +180,8 @@ class BlockingLock(_Lock):
     """`with consul.lock("service/jobs/leader"): ...`. Waits until the lock is ours; threads renew and watch it.
 
     When it is lost inside the block, the block is interrupted as by Ctrl-C unless `interrupt` is False, and LockLost
-    raised at its end. A system call that blocks is not cut short: the interrupt comes when it returns.
+    raised at its end. A system call that blocks is not cut short: the interrupt comes when it returns. Python
+    3.13 and later cannot be interrupted safely, so there the block runs to its end.
     """
 
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
@@ -200,7 +206,8 @@ class BlockingLock(_Lock):
         return finish(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:
-        self._begin(ThreadBlock(sys._getframe().f_back) if self._interrupt else None)
+        self._begin(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
+        AT_SIGTERM.enter(self)
         return self
 
     @uninterrupted
@@ -214,7 +221,10 @@ class BlockingLock(_Lock):
             if not is_stopped:
                 raise
         finally:
-            lost = self._end()
+            try:
+                lost = self._end()
+            finally:
+                AT_SIGTERM.leave(self)
         self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
     def _begin(self, block: ThreadBlock | None) -> None:

@@ -12,6 +12,7 @@ import json
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call, Options
+from pyconsul_agent.api.contention import DELAY_S_MAX
 from pyconsul_agent.api.errors import LockConflict
 from pyconsul_agent.api.holds import Hold, Terms
 from pyconsul_agent.api.kv_calls import Entry, delete_key, read_tree, write_key
@@ -68,6 +69,9 @@ class SemaphoreHold(Hold):
     def _is_unused(self, entry: Entry) -> bool:
         return not self._holders(entry)
 
+    def _has_room(self, entries: list[Entry]) -> bool:
+        return len(self._holders(self._own_key(entries))) < self._limit
+
     async def _try(self, entries: list[Entry]) -> bool:
         options: Options = {"timeout": self._limit_s()}
         if self._contender(entries) is None and not await self._claim(self.session, options):
@@ -78,7 +82,11 @@ class SemaphoreHold(Hold):
             holders = [holder for holder in listed if holder in alive or not await self._has_stopped(holder, options)]
             if len(holders) >= self._limit:
                 return not alive.issuperset(holders)
+            began = self._caller.now()
             if await self._write(entry, [*holders, self.session], options):
+                break
+            self._contention.note_lost_race(self._caller.now() - began)
+            if self._caller.now() + DELAY_S_MAX < self._end:  # there is time to let others go first
                 break
             entries = await self._look(self._caller, 0, self._limit_s())
         return True

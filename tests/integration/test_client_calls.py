@@ -182,7 +182,12 @@ def test_a_session_holds_keys_until_it_ends(client):
 
 @pytest.mark.parametrize("places", [1, 2])
 def test_locks_have_a_time_out_and_rising_fencing_tokens(client, places):
-    locks = [client.lock("job", timeout=0.1) if places == 1 else client.semaphore("job", 2, timeout=0) for _ in "abc"]
+    locks = [
+        client.lock("job", timeout=0.1, interrupt=False)
+        if places == 1
+        else client.semaphore("job", 2, timeout=0, interrupt=False)
+        for _ in "abc"
+    ]
     for lock in locks[:places]:
         lock.acquire()
         assert client.sessions.get(lock.session).node_checks == ()

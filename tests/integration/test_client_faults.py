@@ -79,11 +79,11 @@ async def within(block, run):
 
 
 async def lock(client, run):
-    await within(client.lock(run.name, ttl=TTL_S, timeout=run.timeout, delete_key=True), run)
+    await within(client.lock(run.name, ttl=TTL_S, timeout=run.timeout, delete_key=True, interrupt=True), run)
 
 
 async def semaphore(client, run):
-    await within(client.semaphore(run.name, 1, ttl=TTL_S, timeout=run.timeout, delete_key=True), run)
+    await within(client.semaphore(run.name, 1, ttl=TTL_S, timeout=run.timeout, delete_key=True, interrupt=True), run)
 
 
 async def registered(client, run):

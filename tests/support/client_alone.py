@@ -21,9 +21,13 @@ def use(consul):
     values = consul.kv.watch("a")
     assert consul.kv.put("a", "2", cas=next(values).index)
     assert next(values).text == "2"
-    with consul.lock("lock") as lock, consul.semaphore("pool", 2), consul.leading("jobs", "me"):
+    with (
+        consul.lock("lock", interrupt=False) as lock,
+        consul.semaphore("pool", 2, interrupt=False),
+        consul.leading("jobs", "me", interrupt=False),
+    ):
         assert lock.held and consul.leader("jobs") == "me"
-        failure(consul.lock("lock", timeout=0).acquire, LockTimeout)
+        failure(consul.lock("lock", timeout=0, interrupt=False).acquire, LockTimeout)
     with consul.registered("web", port=80, checks=[Check.ttl("1m", status="passing")]) as registration:
         assert next(filter(None, consul.watch_instances("web")))[0].port == 80
         registration.set_status("warning")

@@ -118,7 +118,7 @@ import os
 import pickle
 from pyconsul_agent.sync import Consul
 consul = Consul()
-with consul.lock("job") as lock, consul.registered("web"):
+with consul.lock("job", interrupt=False) as lock, consul.registered("web"):
     pid = os.fork()
     for number in range(50):
         assert consul.kv.put(str(pid), str(number)) and consul.kv.get(str(pid)) == str(number)
@@ -138,7 +138,7 @@ for module, names in (
     for name in names.split():
         vars(module).pop(name, None)
 from pyconsul_agent import Consul, WebService, sync
-with sync.Consul() as consul, consul.lock("job"):
+with sync.Consul() as consul, consul.lock("job", interrupt=False):
     assert consul.kv.put("a", "1")
 """
 COMMAND = """

@@ -12,6 +12,7 @@ import pytest
 from pyconsul_agent import LockConflict, LockLost, LockTimeout, NoAnswer, RequestTimeout, sync
 from pyconsul_agent.api.caller import BlockingCaller, finish
 from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, Terms
+from pyconsul_agent.api.interrupts import CAN_INTERRUPT
 from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SemaphoreHold
 
 PATIENCE_S = 60.0
@@ -67,7 +68,7 @@ def test_the_time_counts_from_the_sending_and_needs_no_request_to_pass(consul):
 
 
 def test_no_health_check_can_end_the_session_early(consul):
-    with consul.client.lock("job", ttl=30) as lock:
+    with consul.client.lock("job", ttl=30, interrupt=False) as lock:
         session = consul.client.sessions.get(lock.session)
         assert (session.node_checks, session.lock_delay.total_seconds()) == ((), 30)
 
@@ -87,28 +88,29 @@ def test_the_keys_are_those_of_the_go_client_and_are_cleaned_up(consul):
 
 def test_another_use_or_limit_is_a_conflict(consul):
     client = consul.client
-    with client.semaphore("a", 2), client.lock("b/.lock"):
+    with client.semaphore("a", 2, interrupt=False), client.lock("b/.lock", interrupt=False):
         with pytest.raises(LockConflict, match="another use"):
-            client.lock("a/.lock").acquire()
+            client.lock("a/.lock", interrupt=False).acquire()
         with pytest.raises(LockConflict, match="another use"):
-            client.semaphore("b", 2).acquire()
+            client.semaphore("b", 2, interrupt=False).acquire()
         with pytest.raises(LockConflict, match=r"semaphore limit conflict \(lock: 2, local: 3\)"):
-            client.semaphore("a", 3).acquire()
+            client.semaphore("a", 3, interrupt=False).acquire()
 
 
 def test_the_place_of_a_holder_whose_session_ended_is_free_after_the_lock_delay(consul):
     client, ended = consul.client, holds(BlockingCaller(consul))[1]
     finish(ended.acquire())
     client.sessions.destroy(ended.session)
-    with client.semaphore("pool", 2, ttl=60):
+    with client.semaphore("pool", 2, ttl=60, interrupt=False):
         with pytest.raises(LockTimeout):
-            client.semaphore("pool", 2, timeout=0).acquire()
+            client.semaphore("pool", 2, timeout=0, interrupt=False).acquire()
         assert len(consul.kv.keys()) == 2, "who gave up leaves no key"
         consul.advance(16)
-        with client.semaphore("pool", 2, timeout=0):
+        with client.semaphore("pool", 2, timeout=0, interrupt=False):
             assert ended.session not in consul.kv.get("pool/.lock")
 
 
+@pytest.mark.skipif(not CAN_INTERRUPT, reason="this Python is not interrupted")
 def test_a_blocking_holder_is_interrupted_past_its_own_handlers(consul):
     def take_away():
         holding.get()
@@ -126,7 +128,11 @@ def test_a_blocking_holder_is_interrupted_past_its_own_handlers(consul):
 
     holding, other = queue.SimpleQueue(), threading.Thread(target=take_away, daemon=True)
     other.start()
-    with sync.Consul(consul.url) as client, pytest.raises(LockLost, match="released or deleted"), client.lock("job"):
+    with (
+        sync.Consul(consul.url) as client,
+        pytest.raises(LockLost, match="released or deleted"),
+        client.lock("job", interrupt=True),
+    ):
         work()
     other.join()
 
@@ -182,7 +188,7 @@ def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(cons
             return await super().send(method, re.sub(r"wait=\w+", "wait=10m", target), body, PATIENCE_S)
 
     def lock(client):
-        return client.lock("job") if places == 1 else client.semaphore("pool", places)
+        return client.lock("job", interrupt=False) if places == 1 else client.semaphore("pool", places, interrupt=False)
 
     holders = [lock(consul.client) for _ in range(places)]
     for holder in holders:
@@ -195,7 +201,7 @@ def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(cons
 
 
 def test_a_key_stays_unless_it_is_to_go_with_its_holder_even_one_that_crashes(consul):
-    with consul.client.lock("stays"), consul.client.lock("goes", delete_key=True):
+    with consul.client.lock("stays", interrupt=False), consul.client.lock("goes", delete_key=True, interrupt=False):
         pass
     crashed = LockHold(BlockingCaller(consul), "crashed", b"", Terms("test", deletes_key=True))
     finish(crashed.acquire())

@@ -60,9 +60,9 @@ def work():
 
 
 def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(consul):
-    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer") as outer:
+    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
         try:
-            with consul.client.lock("inner") as inner:
+            with consul.client.lock("inner", interrupt=True) as inner:
                 lose(outer, inner)
                 work()
         except Exception:
@@ -71,9 +71,9 @@ def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(c
 
 
 def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(consul):
-    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer") as outer:
+    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
         try:
-            with consul.client.lock("inner"):
+            with consul.client.lock("inner", interrupt=True):
                 lose(outer)
                 work()
         except Exception:
@@ -82,7 +82,7 @@ def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(c
 
 
 def test_a_swallowed_interrupt_comes_again(consul):
-    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+    with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         try:
             lose(lock)
             work()
@@ -99,14 +99,14 @@ def test_a_finalizer_runs_to_its_end_and_then_the_block_is_stopped(consul, looks
             ended.append(True)
 
     ended = []
-    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+    with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         Resource()
         work()
     assert ended
 
 
 def test_the_clean_up_after_an_interrupt_is_not_interrupted(consul, looks):
-    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+    with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         try:
             lose(lock)
             work()
@@ -117,7 +117,7 @@ def test_the_clean_up_after_an_interrupt_is_not_interrupted(consul, looks):
 
 
 def holding(client):
-    with client.lock("job") as lock:
+    with client.lock("job", interrupt=True) as lock:
         yield lock
         work()
 
@@ -142,7 +142,7 @@ def test_a_thread_of_a_pool_that_has_entered_goes_on_with_other_work(consul, loo
         for job, *arguments in jobs:
             job(*arguments)
 
-    lock = consul.client.lock("job")
+    lock = consul.client.lock("job", interrupt=True)
     context = {"plain": lock, "wrapped": wrapped(), "stack": contextlib.ExitStack()}[form]
     worker([(context.enter_context, lock) if form == "stack" else (context.__enter__,), (lose, lock), (looks,)])
     with pytest.raises(LockLost):
@@ -175,7 +175,7 @@ def by_stack(lock):
 
 @pytest.mark.parametrize("wrap", [Wrapper, by_generator, by_stack])
 def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
-    lock = consul.client.lock("job")
+    lock = consul.client.lock("job", interrupt=True)
     with pytest.raises(LockLost), wrap(lock):
         lose(lock)
         work()
@@ -183,7 +183,7 @@ def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
 
 def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(consul):
     def take(stack):
-        return [stack.enter_context(consul.client.lock(key)) for key in "ab"]
+        return [stack.enter_context(consul.client.lock(key, interrupt=True)) for key in "ab"]
 
     with pytest.raises(LockLost, match="lock a"), contextlib.ExitStack() as stack:
         lose(take(stack)[0])
@@ -194,7 +194,7 @@ def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(
 def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(consul, monkeypatch):
     """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
     reading, writing = os.pipe()
-    send, lock, ends = interrupts._sender(), consul.client.lock("job"), [writing]
+    send, lock, ends = interrupts._sender(), consul.client.lock("job", interrupt=True), [writing]
 
     def send_and_wake(thread, kind):
         send(thread, kind)
@@ -211,7 +211,7 @@ def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(con
 
 def test_a_thread_is_spared_inside_a_queue(consul, looks, monkeypatch):
     monkeypatch.setattr(interrupts, "SPARED_LOOKS_MAX", 10**6)
-    lock, items = consul.client.lock("job"), queue.Queue()
+    lock, items = consul.client.lock("job", interrupt=True), queue.Queue()
     with pytest.raises(LockLost), lock:
         items.mutex.acquire()
         other = threading.Thread(target=lambda: (lose(lock), looks(), items.mutex.release()))
@@ -236,7 +236,7 @@ def test_without_an_interrupt_the_loss_is_waited_for_called_back_and_logged(cons
 
 
 def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, caplog):
-    lock = consul.client.lock("job", on_lost=lambda: 1 / 0)
+    lock = consul.client.lock("job", on_lost=lambda: 1 / 0, interrupt=True)
     with lock:
         pass
     assert lock.wait_lost(0) and not caplog.messages
@@ -248,7 +248,7 @@ def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, capl
 
 def test_a_callback_that_would_never_be_awaited_is_refused(consul):
     with pytest.raises(TypeError, match="on_lost is a plain function"):
-        consul.client.lock("job", on_lost=asyncio.sleep)
+        consul.client.lock("job", on_lost=asyncio.sleep, interrupt=True)
 
 
 # --- tasks -----------------------------------------------------------------------------------------------------------

@@ -1,0 +1,37 @@
+"""Spreads out the attempts of many waiters for one lock. No I/O.
+
+A release wakes every waiter, and each attempt is an entry in the Raft log, even if it fails. So a waiter that has lost
+a race draws a random delay before its next attempt. As in Wi-Fi's collision avoidance, the delay runs down only while
+the lock is free, and what is left of it carries over to the next release. Long waiters therefore come first, and the
+lock stays free only for the shortest of all delays.
+"""
+
+from __future__ import annotations
+
+import random
+
+GROWTH = 8
+DELAY_S_MAX = 1.0
+LOSSES_MAX = 4
+
+
+class Contention:
+    """The delay of one waiter."""
+
+    def __init__(self) -> None:
+        self._losses = 0
+        self._left_s = 0.0
+        self._free_since: float | None = None
+
+    def note_lost_race(self, took_s: float) -> None:
+        """Draw a new delay. `took_s`, the duration of the attempt, is the time within which two attempts collide."""
+        self._losses = min(self._losses + 1, LOSSES_MAX)
+        self._left_s = random.uniform(0, min(took_s * GROWTH**self._losses, DELAY_S_MAX))  # noqa: S311
+        self._free_since = None
+
+    def delay_s(self, now: float, *, is_free: bool) -> float:
+        """Return how much longer to wait before an attempt, given what a read of the keys has just shown."""
+        if self._free_since is not None:
+            self._left_s = max(self._left_s - (now - self._free_since), 0)
+        self._free_since = now if is_free else None
+        return self._left_s if is_free else 0
