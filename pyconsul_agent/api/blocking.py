@@ -8,13 +8,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from pyconsul_agent.api.caller import BlockingCaller
+from pyconsul_agent.api.caller import BlockingCaller, finish
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.connection import Connection, checked_token, from_environment
+from pyconsul_agent.api.connection import Connection, checked_token, with_fallbacks
 from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.errors import NoAnswer
 from pyconsul_agent.api.extras import dependencies
+from pyconsul_agent.api.failover import Agents, Route
+from pyconsul_agent.api.releases import Retries
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.api.transports.lanes import Limits
@@ -32,11 +35,12 @@ class Consul(BlockingClient):
     """`consul = Consul()`, once for the program: threads and forked workers may share it. `with` closes it at the end.
 
     Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do. It connects at its first call.
+    With several URLs it fails over between those agents.
     """
 
     def __init__(
         self,
-        url: str = "",
+        url: str | Sequence[str] = "",
         *,
         token: str = "",
         tls: ssl.SSLContext | None = None,
@@ -44,20 +48,23 @@ class Consul(BlockingClient):
         limits: Limits | None = None,
     ) -> None:
         """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
-        self._use(from_environment(os.environ, url, token, tls), timeout, limits)
+        self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
-    def of(cls, connection: Connection) -> Self:
+    def of(cls, connection: Connection, *, timeout: Duration | None = None, limits: Limits | None = None) -> Self:
         """A client that reads no environment variable."""
         self = cls.__new__(cls)
-        self._use(connection, None)
+        self._use(connection, timeout, limits)
         return self
 
     def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
         self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else seconds_of(timeout)
-        self._transport = HTTPTransport(connection, limits)
+        self._agents = Agents(connection)
+        self._transports = [HTTPTransport(each, limits) for each in self._agents.connections]
         super().__init__(BlockingCaller(self))
+        self._retries = Retries(self._caller)
+        self._caller.connection, self._caller.retry_release = connection, self._retries.start
         self._directory = BlockingDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
@@ -72,12 +79,12 @@ class Consul(BlockingClient):
 
     @property
     def url(self) -> str:
-        """Of its HTTP API."""
+        """The URL of its HTTP API; the first, if it has several."""
         return self._connection.url
 
     def __enter__(self) -> Self:
-        if self._transport.is_closed:
-            self._transport = HTTPTransport(self._connection, self._limits)
+        if self._transports[0].is_closed:
+            self._transports = [HTTPTransport(each, self._limits) for each in self._agents.connections]
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -85,15 +92,25 @@ class Consul(BlockingClient):
 
     def close(self) -> None:
         """Close its connections. Calls and watches that wait in other threads raise ConsulError."""
-        self._transport.close()
+        for transport in self._transports:
+            transport.close()
+        finish(self._retries.close())
         self._directory.close()
 
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
-        limit = limit_of(target, timeout, self._timeout_s)
-        return self._transport.send(method, target, body, timeout=limit, token=checked_token(token))
+        route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
+        while True:
+            transport = self._transports[route.position]
+            try:
+                return route.note(
+                    transport.send(method, target, body, timeout=route.timeout, token=checked_token(token))
+                )
+            except NoAnswer as error:
+                if not route.advance(error):
+                    raise
 
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""
@@ -144,7 +161,7 @@ class ServiceTLS:
 @contextmanager
 def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]:
     """`Consul(url, token=token).tls(service)`: `with sync.tls("web") as tls`."""
-    with _renewed(from_environment(os.environ, url, token), service) as renewed:
+    with _renewed(with_fallbacks(os.environ, url, token), service) as renewed:
         yield renewed
 
 

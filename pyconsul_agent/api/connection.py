@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import base64
+import os
+import re
 import ssl
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from urllib.parse import unquote, urlsplit
 
+from pyconsul_agent.api.reloading import Reloaded, can_reload
 from pyconsul_agent.env import address_file
 from pyconsul_agent.errors import ConfigError, DecodeError
 
 DEFAULT = "127.0.0.1:8500"
 FALSE = {"", "0", "f", "false"}
+TLS_FILES = ("CONSUL_CACERT", "CONSUL_CAPATH", "CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY")
 UUID_CHARACTERS = 36
 TOKEN_CHARACTERS_MAX = 64 * 1024
 NO_TOKEN = "the token is not one short line of text: give only its SecretID"  # noqa: S105
@@ -39,21 +43,36 @@ class Connection:
     unix_path: str = ""
     authorization: str = field(default="", repr=False)
     """The header of that name, for a reverse proxy before the agent."""
+    fallbacks: tuple[Connection, ...] = ()
+    """Other agents of the same datacenter, for when this one does not respond."""
+    _token_file: Reloaded[str] | None = field(default=None, repr=False, compare=False)
+    _tls_files: Reloaded[ssl.SSLContext] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Raises ConfigError, where an HTTP library would print the secret."""
         if not _fits_a_header(self.token):
             raise ConfigError(NO_TOKEN)
+        if self._token_file is not None and self.token != self._token_file.first:  # `replace` has set another token
+            object.__setattr__(self, "_token_file", None)
 
     @property
     def headers(self) -> dict[str, str]:
-        """Those that every request carries."""
-        headers = {"X-Consul-Token": self.token, "Authorization": self.authorization}
+        """The headers of the next request. A token file is read again if it has changed."""
+        token = self.token if self._token_file is None else self._token_file.current()
+        headers = {"X-Consul-Token": token, "Authorization": self.authorization}
         return {name: value for name, value in headers.items() if value}
 
     def context(self) -> ssl.SSLContext | None:
-        """The TLS context of its connections, None for plain HTTP."""
+        """The TLS context for a new connection, None for plain HTTP. Certificate files are read again if changed."""
+        if self._tls_files is not None:
+            return self._tls_files.current()
         return (self.tls or _tls({})) if self.url.startswith("https://") else None
+
+
+def identity_of(connection: Connection) -> tuple[object, ...]:
+    """Return what is equal for two connections that see the same data, also across a rotation of their token."""
+    token = connection.token if connection._token_file is None else connection._token_file.paths
+    return connection.url, token, connection.authorization
 
 
 def checked_token(token: str | None) -> str | None:
@@ -73,6 +92,24 @@ def _fits_a_header(token: str) -> bool:
     return len(token) <= TOKEN_CHARACTERS_MAX and token.isprintable()
 
 
+def with_fallbacks(
+    environ: Mapping[str, str], url: str | Sequence[str] = "", token: str = "", tls: ssl.SSLContext | None = None
+) -> Connection:
+    """Return `from_environment` for one address or several: a list, or a text with commas. Raises ConfigError."""
+    urls = _split(url or environ.get("CONSUL_HTTP_ADDR", "")) if isinstance(url, str) or url is None else list(url)
+    if not urls or (len(urls) > 1 and not all(urls)):
+        raise ConfigError("the list of Consul's addresses is empty, or has an empty item")
+    first, *others = (from_environment(environ, each, token, tls) for each in urls)
+    return replace(first, fallbacks=tuple(others))
+
+
+def _split(text: str) -> list[str]:
+    """Split a list of addresses. A password or a path may contain a comma, so a URL ends only before another URL."""
+    if "://" in text or "@" in text:
+        return re.split(r"\s*,\s*(?=(?:https?|unix)://)", text)
+    return re.split(r"\s*,\s*", text)
+
+
 def from_environment(
     environ: Mapping[str, str], url: str = "", token: str = "", tls: ssl.SSLContext | None = None
 ) -> Connection:
@@ -81,17 +118,35 @@ def from_environment(
     if "://" not in text:
         is_tls = tls is not None or environ.get("CONSUL_HTTP_SSL", "").lower() not in FALSE
         text = f"{'https' if is_tls else 'http'}://{text}"
-    token = (token or _token(environ)).strip()
+    token_file = None
+    if not token:
+        token = _token(environ)
+        if paths := _reloadable(environ, ["CONSUL_HTTP_TOKEN_FILE"]):
+            token_file = Reloaded(_token, paths, token.strip())
     text, credentials = _without_credentials(text)
     authorization = _basic(credentials or environ.get("CONSUL_HTTP_AUTH", ""))
     if tls is not None and not text.startswith("https://"):
         raise ConfigError(f"tls is given, but the URL is not https: {text}")
+    connection = Connection(text, token.strip(), authorization=authorization, _token_file=token_file)
     if text.startswith("unix://"):
-        return Connection(text, token, unix_path=text.removeprefix("unix://"), authorization=authorization)
+        return replace(connection, unix_path=text.removeprefix("unix://"))
+    connection = replace(connection, url=text.rstrip("/"))
     if _scheme(text) == "http":
-        return Connection(text.rstrip("/"), token, authorization=authorization)
-    server_name = environ.get("CONSUL_TLS_SERVER_NAME") or None
-    return Connection(text.rstrip("/"), token, tls or _tls(environ), server_name, authorization=authorization)
+        return connection
+    tls_files = None
+    if tls is None:
+        tls = _tls(environ)
+        if paths := _reloadable(environ, TLS_FILES):
+            tls_files = Reloaded(
+                _tls, {**paths, "CONSUL_HTTP_SSL_VERIFY": environ.get("CONSUL_HTTP_SSL_VERIFY", "")}, tls
+            )
+    return replace(connection, tls=tls, server_name=environ.get("CONSUL_TLS_SERVER_NAME") or None, _tls_files=tls_files)
+
+
+def _reloadable(environ: Mapping[str, str], variables: Sequence[str]) -> dict[str, str]:
+    """Return those of the variables that are set, with absolute paths. Empty if one of them names a pipe."""
+    paths = {name: os.path.abspath(environ[name]) for name in variables if environ.get(name)}
+    return paths if all(can_reload(path) or not os.path.exists(path) for path in paths.values()) else {}
 
 
 def _scheme(url: str) -> str:

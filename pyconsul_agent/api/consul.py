@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import aiohttp
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
-from pyconsul_agent.api.connection import Connection, checked_token, from_environment
+from pyconsul_agent.api.connection import Connection, checked_token, with_fallbacks
 from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.errors import NoAnswer
+from pyconsul_agent.api.failover import Agents, Route
+from pyconsul_agent.api.releases import Retries
 from pyconsul_agent.api.resolver import AsyncDirectory, ServiceConnector, ServiceResolver
 from pyconsul_agent.api.transport import CLOSED, Reply, limit_of
 from pyconsul_agent.api.transports.aio import AiohttpTransport
@@ -28,11 +33,12 @@ class Consul(Client):
     """`async with Consul() as consul`, or `consul = Consul()` and `await consul.aclose()` at the end.
 
     Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do. It connects at its first call.
+    With several URLs it fails over between those agents.
     """
 
     def __init__(
         self,
-        url: str = "",
+        url: str | Sequence[str] = "",
         *,
         token: str = "",
         tls: ssl.SSLContext | None = None,
@@ -40,21 +46,24 @@ class Consul(Client):
         limits: Limits | None = None,
     ) -> None:
         """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
-        self._use(from_environment(os.environ, url, token, tls), timeout, limits)
+        self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
-    def of(cls, connection: Connection) -> Self:
+    def of(cls, connection: Connection, *, timeout: Duration | None = None, limits: Limits | None = None) -> Self:
         """A client that reads no environment variable."""
         self = cls.__new__(cls)
-        self._use(connection, None)
+        self._use(connection, timeout, limits)
         return self
 
     def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
         self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else seconds_of(timeout)
-        self._transport: AiohttpTransport | None = None
+        self._agents = Agents(connection)
+        self._transports: list[AiohttpTransport] = []
         self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
+        self._retries = Retries(self._caller)
+        self._caller.connection, self._caller.retry_release = connection, self._retries.start
         self._directory = AsyncDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
@@ -62,7 +71,7 @@ class Consul(Client):
 
     @property
     def url(self) -> str:
-        """Of its HTTP API."""
+        """The URL of its HTTP API; the first, if it has several."""
         return self._connection.url
 
     async def __aenter__(self) -> Self:
@@ -77,12 +86,12 @@ class Consul(Client):
     async def aclose(self) -> None:
         """Close its connections. Calls and watches that wait in other tasks raise ConsulError."""
         self._is_entered, self._is_closed = False, True
-        transport, self._transport = self._transport, None
-        try:
+        transports, self._transports = self._transports, []
+        async with AsyncExitStack() as stack:
+            for transport in transports:
+                stack.push_async_callback(transport.close)
+            stack.push_async_callback(self._retries.close)
             await self._directory.close()
-        finally:
-            if transport is not None:
-                await transport.close()
 
     if not TYPE_CHECKING:
 
@@ -97,10 +106,17 @@ class Consul(Client):
         """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
         if self._is_closed:
             raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
-        if self._transport is None:
-            self._transport = AiohttpTransport(self._connection, self._limits)
-        limit = limit_of(target, timeout, self._timeout_s)
-        return await self._transport.send(method, target, body, timeout=limit, token=checked_token(token))
+        if not self._transports:
+            self._transports = [AiohttpTransport(each, self._limits) for each in self._agents.connections]
+        transports, token = self._transports, checked_token(token)
+        route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
+        while True:
+            transport = transports[route.position]
+            try:
+                return route.note(await transport.send(method, target, body, timeout=route.timeout, token=token))
+            except NoAnswer as error:
+                if not route.advance(error):
+                    raise
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
         """For `aiohttp.TCPConnector(resolver=...)`: `http://web.service.consul/` goes to a passing instance.
@@ -110,10 +126,7 @@ class Consul(Client):
         return ServiceResolver(self._caller, dns, directory=self._directory)
 
     def connector(self, *, dns: tuple[str, int] | None = None) -> aiohttp.TCPConnector:
-        """For `aiohttp.ClientSession(connector=...)`: `resolver` for every request.
-
-        A connection that was kept would go on to an instance that has become critical.
-        """
+        """For `aiohttp.ClientSession(connector=...)`: picks an instance for every request, as `resolver` does."""
         return ServiceConnector(self.resolver(dns=dns))
 
     def httpx_transport(self, **options: Any) -> httpx.AsyncBaseTransport:

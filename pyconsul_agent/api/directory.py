@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import os
 from collections.abc import Callable, Coroutine, Hashable
@@ -12,10 +13,11 @@ from weakref import WeakValueDictionary
 
 from pyconsul_agent.api.caller import Background, BlockingCaller, Caller
 from pyconsul_agent.api.calls import Call, Query, reading
-from pyconsul_agent.api.connection import Connection
+from pyconsul_agent.api.connection import Connection, identity_of
 from pyconsul_agent.api.discovery import NONE_PASSING, Destinations, ServiceName, service_name
 from pyconsul_agent.api.errors import PermissionDenied
 from pyconsul_agent.api.health import instances_of, read_instances
+from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.rows import many
 from pyconsul_agent.api.tables import Table
 from pyconsul_agent.errors import ConsulError
@@ -52,6 +54,10 @@ class Directory:
         self._tables: dict[Hashable, Table[Any]] = {}
         self._watches: dict[Table[Any], tuple[object, Stoppable]] = {}
         self._owned_by: Hashable = None
+        self._inherited: dict[Hashable, Table[Any]] = {}
+        """The tables of before a fork, which have no watch here."""
+        self.shared_prefix = ""
+        """The start of the paths of files in which workers pass on their tables. Empty for none."""
 
     async def destinations(self, host: str, *, via: str = "service", timeout_s: float | None = None) -> Destinations:
         """The passing instances behind a service's host name, at least one. Raises ConsulError."""
@@ -89,16 +95,25 @@ class Directory:
         return self._table((name, via, node), lambda: _read_destinations(name, via, node), name.service)
 
     def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
-        if (owner := self._owner()) != self._owned_by:  # those of before a fork have no watch here
+        if (owner := self._owner()) != self._owned_by:
+            self._inherited = self._tables or self._inherited
             self._tables, self._watches, self._owned_by = {}, {}, owner
         if (table := self._tables.get(key)) is not None:
             return table
-        table = Table(read(), service)
-        if (at := self._connection) is not None:
-            table = _SHARED.setdefault((at.url, at.token, at.authorization, owner, key), table)
+        table = Table(read(), service, self._shared_file(key) if service else None)
+        if self._connection is not None:
+            table = _SHARED.setdefault((identity_of(self._connection), self.shared_prefix, owner, key), table)
+        if (earlier := self._inherited.pop(key, None)) is not None:
+            table.start_from(earlier)
         for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
             self._stop(self._tables.pop(oldest, table))
         return self._tables.setdefault(key, table)
+
+    def _shared_file(self, key: Hashable) -> LocalCopy | None:
+        if not self.shared_prefix or self._connection is None:
+            return None
+        digest = hashlib.sha256(repr((identity_of(self._connection), key)).encode()).hexdigest()
+        return LocalCopy(self.shared_prefix + digest[:32])
 
     async def _value(self, table: Table[T], end: float) -> T:
         value = await table.value(self._caller, end)

@@ -13,7 +13,9 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from pyconsul_agent import patterns
+from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
+from pyconsul_agent.hostport import endpoint
 
 NAME = patterns.pattern(r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service(?:\.(?P<dc>[^.]+))?\.consul\.?", re.IGNORECASE)
 PLACED = patterns.pattern(
@@ -29,6 +31,12 @@ SENDS_MAX = 3
 """A request that kills its server must not reach every instance."""
 AVOIDED_S = 10.0
 """How long an instance that took no connection comes last."""
+TIMEOUTS_MAX = 3
+"""After this many timeouts in a row an instance counts as hanging."""
+HANGING_S, HANGING_S_MAX = 30.0, 300.0
+"""How long a hanging instance comes last. The time doubles whenever it times out again afterwards."""
+ABANDONED_S = 0.2
+"""A request that is cancelled after waiting this long counts as a timeout: that is how `asyncio.timeout` ends it."""
 
 Destination = tuple[str, int]
 """Address and port. A service without a port has 0, and takes that of the URL."""
@@ -74,6 +82,8 @@ class Destinations:
         self._all, self._sums = list(self._weights), list(itertools.accumulate(self._weights.values()))
         self._is_ordered = is_ordered
         self._avoided: dict[Destination, float] = {}
+        """Until when an instance comes last. It is never left out, so a request always has somewhere to go."""
+        self._timeouts: dict[Destination, int] = {}
 
     def __len__(self) -> int:
         return len(self._all)
@@ -99,9 +109,42 @@ class Destinations:
         """Let one that took no connection come last for a while."""
         self._avoided[destination] = boot_clock.now() + AVOIDED_S
 
+    def note_timeout(self, destination: Destination) -> None:
+        """Count a request that got no response in time, and avoid an instance that hangs."""
+        now, count = boot_clock.now(), self._timeouts.get(destination, 0) + 1
+        if count > TIMEOUTS_MAX and now < self._avoided.get(destination, 0):
+            return  # it was sent before the instance was avoided, or as a last resort
+        self._timeouts[destination] = count
+        if count >= TIMEOUTS_MAX:
+            self._avoided[destination] = now + backoff_s(count - TIMEOUTS_MAX, HANGING_S, HANGING_S_MAX)
+
+    def note_response(self, destination: Destination) -> None:
+        """Forget the timeouts of an instance that has responded."""
+        if self._timeouts.pop(destination, 0):
+            self._avoided.pop(destination, None)
+
     def inherit(self, earlier: Destinations) -> None:
-        """Go on avoiding those that are still there."""
-        self._avoided = {each: until for each, until in earlier._avoided.copy().items() if each in self._weights}
+        """Keep what is known of the instances that are still there.
+
+        The records are shared, not copied: requests that are on their way will report to the earlier object.
+        """
+        self._avoided, self._timeouts = earlier._avoided, earlier._timeouts
+        for record in (self._avoided, self._timeouts):
+            for gone in record.copy().keys() - self._weights.keys():
+                record.pop(gone, None)
+
+    def weighted(self) -> list[tuple[Destination, int]]:
+        """Return the instances with their weights, as the constructor takes them."""
+        return list(self._weights.items())
+
+
+def name_instance(error: BaseException, host: str, destination: Destination) -> None:
+    """Add the instance to the message of an HTTP library's error, which knows only the name of the service."""
+    instance = f"instance {endpoint(*destination)} of {host}"
+    if len(error.args) <= 1 and all(isinstance(each, str) for each in error.args):
+        error.args = (f"{str(error) or 'no response'} ({instance})",)
+    else:
+        error.add_note(instance)
 
 
 class Attempts:
@@ -113,6 +156,14 @@ class Attempts:
         self.destination = next(self._others)
         self._is_idempotent = method.upper() in IDEMPOTENT
         self._sends_left = SENDS_MAX if is_replayable else 1
+
+    def note_timeout(self) -> None:
+        """Count a timeout against the present instance."""
+        self._found.note_timeout(self.destination)
+
+    def note_response(self) -> None:
+        """Note that the present instance has responded."""
+        self._found.note_response(self.destination)
 
     def advance(self, *, was_connected: bool, is_wanted: bool = False) -> bool:
         """Move `destination` on after a failure. False if no instance is left, or a retry is not safe.

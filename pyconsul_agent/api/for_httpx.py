@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from asyncio import CancelledError
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import finish
 from pyconsul_agent.api.directory import Directory
-from pyconsul_agent.api.discovery import Attempts, Destination, is_service
+from pyconsul_agent.api.discovery import ABANDONED_S, Attempts, Destination, is_service, name_instance
 from pyconsul_agent.api.extras import extra
+from pyconsul_agent.env import boot_clock
 from pyconsul_agent.errors import ConsulError
 
 with extra("httpx", "httpx"):
@@ -51,7 +54,8 @@ class ServiceTransport(httpx.BaseTransport):
         attempts = finish(_attempts(self._directory, host, request))
         while True:
             try:
-                return pool.handle_request(_addressed(request, host, attempts.destination))
+                with _observed(attempts, host):
+                    return pool.handle_request(_addressed(request, host, attempts.destination))
             except FAILURES as error:
                 if not attempts.advance(was_connected=not isinstance(error, UNCONNECTED)):
                     raise
@@ -78,7 +82,8 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         attempts = await _attempts(self._directory, host, request)
         while True:
             try:
-                return await pool.handle_async_request(_addressed(request, host, attempts.destination))
+                with _observed(attempts, host):
+                    return await pool.handle_async_request(_addressed(request, host, attempts.destination))
             except FAILURES as error:
                 if not attempts.advance(was_connected=not isinstance(error, UNCONNECTED)):
                     raise
@@ -87,6 +92,24 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         """See httpx."""
         for pool in list(self._pools.by_name.values()):
             await pool.aclose()
+
+
+@contextmanager
+def _observed(attempts: Attempts, host: str) -> Iterator[None]:
+    """Record whether the instance responds to the request in the block, and name it in errors."""
+    began = boot_clock.now()
+    try:
+        yield
+    except httpx.TransportError as error:
+        if isinstance(error, httpx.ReadTimeout | httpx.WriteTimeout):
+            attempts.note_timeout()
+        name_instance(error, host, attempts.destination)
+        raise
+    except CancelledError:
+        if boot_clock.now() - began >= ABANDONED_S:
+            attempts.note_timeout()
+        raise
+    attempts.note_response()
 
 
 async def _attempts(directory: Directory, host: str, request: httpx.Request) -> Attempts:

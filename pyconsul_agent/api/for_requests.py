@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from pyconsul_agent.api.caller import finish
 from pyconsul_agent.api.directory import Directory
-from pyconsul_agent.api.discovery import Attempts, Destination, is_service
+from pyconsul_agent.api.discovery import Attempts, Destination, is_service, name_instance
 from pyconsul_agent.api.extras import extra
 from pyconsul_agent.errors import ConsulError
 
@@ -56,9 +56,13 @@ class ServiceAdapter(HTTPAdapter):
             try:
                 response = HTTPAdapter.send(sender, addressed, stream, timeout, verify, cert, {})
             except FAILURES as error:
+                if _is_timeout(error):
+                    attempts.note_timeout()
+                name_instance(error, host, attempts.destination)
                 if not retries.after_failure(error, attempts):
                     raise
             else:
+                attempts.note_response()
                 response.request, response.connection = request, self
                 if not retries.after_answer(response, attempts):
                     return response
@@ -138,6 +142,12 @@ class _Retries:
         except (failures.HTTPError, OSError):  # MaxRetryError, or the cause itself
             return False
         return True
+
+
+def _is_timeout(error: Exception) -> bool:
+    """Return whether the instance stopped reading or responding. requests reports the former as a broken connection."""
+    causes = getattr(error.args[0], "args", ()) if error.args else ()
+    return isinstance(error, requests.ReadTimeout) or any(isinstance(cause, TimeoutError) for cause in causes)
 
 
 def _is_unconnected(reason: Any) -> bool:

@@ -16,7 +16,9 @@ from pyconsul_agent.api.log import LOG
 class StopSignals:
     """`with StopSignals(step)`. The step runs at most once, and only in this process. Needs the main thread."""
 
-    def __init__(self, step: Callable[[], None]) -> None:
+    def __init__(self, step: Callable[[], None], *, with_quit: bool = False) -> None:
+        """`with_quit` adds SIGQUIT, by which gunicorn stops its workers quickly."""
+        self._numbers = [signal.SIGTERM, signal.SIGINT, *([signal.SIGQUIT] if with_quit and os.name == "posix" else [])]
         self._step: Callable[[], None] | None = step
         self._pid = os.getpid()
         self._installed: dict[int, tuple[Any, Any]] = {}
@@ -37,7 +39,7 @@ class StopSignals:
         """Go before the present handlers; again, if a server has replaced ours."""
         if self._step is None or self._pid != os.getpid() or threading.current_thread() is not threading.main_thread():
             return
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in self._numbers:
             previous = signal.getsignal(number)
             if previous not in (None, signal.SIG_IGN, self._installed.get(number, (None, None))[0]):
                 own = self._before(previous)

@@ -7,9 +7,10 @@ import random
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.calls import MALFORMED, Call
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTimeout, is_passing
+from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CONNECT_S, JITTER, Reply
@@ -36,8 +37,9 @@ LOOK_S = 0.01
 class Table(Generic[T]):
     """Shared by tasks or threads without a lock: at worst two of them make the same read."""
 
-    def __init__(self, call: Call[T], service: str = "") -> None:
-        self._call, self._service = call, service
+    def __init__(self, call: Call[T], service: str = "", shared: LocalCopy | None = None) -> None:
+        """`shared` is the file through which the workers of a web server pass on a table of instances."""
+        self._call, self._service, self._shared = call, service, shared
         self._value: T | None = None
         self.is_filtered: bool | None = False
         self._watcher: dict[str, object] = {}
@@ -49,6 +51,11 @@ class Table(Generic[T]):
         self._index = self._stores = self._refreshes = self._seen = self._empty_reads = self._empty_second = 0
         self._confirmed = self._used = self._reading_until = -math.inf
         self._is_warned = False
+
+    def start_from(self, earlier: Table[T]) -> None:
+        """Fall back on the result that a parent process had, if Consul does not respond."""
+        if self._value is None:
+            self._value, self._confirmed, self.is_filtered = earlier._value, earlier._confirmed, earlier.is_filtered
 
     # --- requests --------------------------------------------------------------------------------------------------
 
@@ -86,6 +93,8 @@ class Table(Generic[T]):
     async def _refresh(self, caller: Caller, end: float) -> None:
         """Ask the leader, who has every write that was acknowledged; failing that, any server."""
         now, seen = caller.now(), SEEN_CHANGES.latest
+        if not self._index and self._failure is None:
+            self._load_shared(now)
         if self._value is not None and now - self._confirmed < OUTAGE_S:
             end = min(end, now + 2 * BRIEF_S)
         self._reading_until = min(end, now + CONNECT_S)
@@ -173,6 +182,23 @@ class Table(Generic[T]):
         self._confirm(now)
         self._value, self._index, self.is_filtered = value, reply.index, reply.is_filtered
         self._stores += 1
+        if self._shared is not None and isinstance(value, Destinations):
+            self._shared.save(value.weighted())
+
+    def _load_shared(self, now: float) -> None:
+        """Fall back on what another worker has read, if that is newer than our own result."""
+        saved = None if self._shared is None else self._shared.load()
+        if saved is None:
+            return
+        rows, age_s = saved
+        try:
+            weighted = [((str(host), int(port)), int(weight)) for (host, port), weight in rows]
+        except MALFORMED as error:
+            LOG.warning("the saved instances of %s are damaged: %s", self._service, error)
+            return
+        if now - age_s > self._confirmed:
+            found: Any = Destinations(weighted, is_ordered=bool(self._call.query.get("near")))
+            self._value, self._confirmed = found, now - age_s
 
     def _confirm(self, now: float) -> None:
         self._confirmed, self._failure = now, None

@@ -6,20 +6,21 @@ import asyncio
 import atexit
 import os
 import ssl
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Generic
 
 from pyconsul_agent.api import blocking
 from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.connection import Connection, identity_of, with_fallbacks
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.stop_signals import StopSignals
-from pyconsul_agent.api.transports.blocking import HTTPTransport
+from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.api.workers import Workers
 from pyconsul_agent.errors import ConsulError
 
@@ -47,8 +48,8 @@ class WebService(Generic[C, R]):
     """`FastAPI(lifespan=WebService("web", port=8000).lifespan)`, and the like for aiohttp and Django.
 
     The arguments are those of `Consul.registered` and `Consul`. The environment is read at each start, so a test can
-    import the application first and name its Consul later. Under WSGI its type is
-    `WebService[sync.Consul, sync.Registration]`.
+    import the application first and name its Consul later. If Consul is away at the start, the application starts
+    anyway and is registered later. Under WSGI its type is `WebService[sync.Consul, sync.Registration]`.
     """
 
     def __init__(
@@ -63,12 +64,15 @@ class WebService(Generic[C, R]):
         ttl: Duration = 15.0,
         connect: bool = False,
         checks: Sequence[Check] = (),
-        url: str = "",
+        url: str | Sequence[str] = "",
         token: str = "",
         tls: ssl.SSLContext | None = None,
+        timeout: Duration | None = None,
+        limits: Limits | None = None,
     ) -> None:
         self.name = name
         self._url, self._token, self._tls = url, token, tls
+        self._timeout, self._limits = timeout, limits
         self._definition: dict[str, Any] = {
             "port": port, "address": address, "id": id, "tags": tags, "meta": meta, "ttl": ttl, "connect": connect,
             "checks": checks,
@@ -92,6 +96,14 @@ class WebService(Generic[C, R]):
         return found
 
     @property
+    def sync_consul(self) -> blocking.Consul:
+        """A `sync.Consul` under every framework: for WSGI handlers, and for FastAPI's `def` handlers."""
+        started = self._running or self._under_wsgi
+        if started is not None and isinstance(started[0], blocking.Consul):
+            return started[0]
+        return self._blocking_client()
+
+    @property
     def registration(self) -> R:
         """For `set_status`. Before a start it stands for no entry, and a warning says so; see `consul`."""
         started = self._running or self._under_wsgi
@@ -107,19 +119,29 @@ class WebService(Generic[C, R]):
     def _client_without_start(self) -> blocking.Consul:
         if _is_in_event_loop():
             raise ConsulError(f"{self.name} has not been started by `lifespan`, `cleanup_ctx`, `asgi` or `wsgi`")
-        connection, known = self._connection(), self._unstarted
-        if known is None or (known[0].url, known[0].headers) != (connection.url, connection.headers):
+        return self._blocking_client()
+
+    def _blocking_client(self) -> blocking.Consul:
+        """Return a client for the Consul of the running lifespan, or else for the one that the environment names."""
+        running, known = self._running, self._unstarted
+        connection = self._connection() if running is None else running[0]._connection
+        if known is None or identity_of(known[0]) != identity_of(connection):
             with _REPLACING:
                 if self._unstarted is known:
                     self._close_unstarted()
-                    self._unstarted = (connection, blocking.Consul.of(connection))
+                    self._unstarted = (
+                        connection,
+                        blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits),
+                    )
                     self._close_at_exit()
                 known = self._unstarted
         assert known is not None, "made by this thread or another"
+        if running is not None:
+            known[1]._directory.shared_prefix = running[0]._directory.shared_prefix
         return known[1]
 
     def _connection(self) -> Connection:
-        return from_environment(os.environ, self._url, self._token, self._tls)
+        return with_fallbacks(os.environ, self._url, self._token, self._tls)
 
     @asynccontextmanager
     async def lifespan(self, application: object = None) -> AsyncIterator[None]:
@@ -129,14 +151,17 @@ class WebService(Generic[C, R]):
         if self._running is not None:
             raise ConsulError(f"{self.name} has been started already")
         connection = self._connection()
-        async with Consul.of(connection) as consul:
+        async with Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)
-            registration.share(Workers(connection.url, registration.id))
+            workers = Workers(connection.url, registration.id)
+            registration.share(workers)
             async with registration:
+                consul._directory.shared_prefix = workers.tables_prefix
                 self._running = (consul, registration)
                 try:
-                    with _withdrawal(connection, registration):
+                    with _withdrawal(connection, registration, workers):
                         yield
+                    registration.hand_over()
                 finally:
                     self._running = None
 
@@ -168,6 +193,8 @@ class WebService(Generic[C, R]):
         """For Django's `wsgi.py`, and Flask: register now, renew from a thread, deregister at the stop."""
         consul, registration, signals = self._open.enter_context(self._registered())
         self._close_at_exit()
+        if (util := sys.modules.get("multiprocessing.util")) is not None:
+            util.Finalize(None, self._exit, exitpriority=0)  # its children, such as granian's workers, skip `atexit`
         if hasattr(os, "register_at_fork"):  # a master that preloads sets its handlers between now and its first fork
             os.register_at_fork(after_in_parent=signals.install)
         self._under_wsgi = (consul, registration)
@@ -187,14 +214,20 @@ class WebService(Generic[C, R]):
 
     def close(self) -> None:
         """End now what `wsgi` has started, and close its clients. Else the exit of the program does. Idempotent."""
-        atexit.unregister(self.close)
+        atexit.unregister(self._exit)
         self._under_wsgi = None
         self._close_unstarted()
         self._open.close()
 
     def _close_at_exit(self) -> None:
-        atexit.unregister(self.close)
-        atexit.register(self.close)
+        atexit.unregister(self._exit)
+        atexit.register(self._exit)
+
+    def _exit(self) -> None:
+        if self._under_wsgi is not None:
+            _, registration = self._under_wsgi
+            registration.hand_over()
+        self.close()
 
     def _close_unstarted(self) -> None:
         known, self._unstarted = self._unstarted, None
@@ -204,10 +237,12 @@ class WebService(Generic[C, R]):
     @contextmanager
     def _registered(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
         connection = self._connection()
-        with blocking.Consul.of(connection) as consul:
+        with blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)
-            registration.share(Workers(connection.url, registration.id))
-            with registration, _withdrawal(connection, registration) as signals:
+            workers = Workers(connection.url, registration.id)
+            registration.share(workers)
+            with registration, _withdrawal(connection, registration, workers) as signals:
+                consul._directory.shared_prefix = workers.tables_prefix
                 yield consul, registration, signals
 
 
@@ -219,11 +254,13 @@ def _is_in_event_loop() -> bool:
     return True
 
 
-def _withdrawal(connection: Connection, registration: Registration | BlockingRegistration) -> StopSignals:
+def _withdrawal(
+    connection: Connection, registration: Registration | BlockingRegistration, workers: Workers
+) -> StopSignals:
     """Servers close their port first and clean up last, so the entry is removed in the signal handler itself."""
 
     def withdraw() -> None:
-        with closing(HTTPTransport(connection)) as transport:  # the interrupted code may be using the client
-            registration.withdraw(BlockingCaller(transport), WITHDRAWAL_S)
+        with blocking.Consul.of(connection) as own:  # the interrupted code may be using the client
+            registration.withdraw(BlockingCaller(own), WITHDRAWAL_S)
 
-    return StopSignals(withdraw)
+    return StopSignals(withdraw, with_quit=workers.is_supervised)

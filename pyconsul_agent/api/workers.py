@@ -5,12 +5,15 @@ Each holds a shared lock on a file, which the kernel releases however the proces
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import os
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from pyconsul_agent.api.blocks import stack
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
@@ -25,6 +28,8 @@ else:
 LOOK_S = 0.02
 LOOKS_MAX = 500
 """A worker that leaves holds the file for one request."""
+SUPERVISORS = ("gunicorn.workers.", "uvicorn._subprocess", "uvicorn.supervisors.")
+"""Modules that run a worker which its server replaces when it exits."""
 
 
 class Workers:
@@ -36,6 +41,22 @@ class Workers:
         self._path = ""
         self._held: int | None = None
         self._file: os.stat_result | None = None
+        self.is_first = True
+        """Whether no other worker was running when this one joined."""
+        self._parent = os.getppid()
+        modules = (str(frame.f_globals.get("__name__")) for frame in stack(sys._getframe()))
+        self.is_supervised = any(name.startswith(SUPERVISORS) for name in modules)
+        """Whether gunicorn or uvicorn runs this process as a worker."""
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether a server will start another worker if this one exits without a stop signal."""
+        return self.is_supervised and os.getppid() == self._parent
+
+    @property
+    def tables_prefix(self) -> str:
+        """The start of the paths of the files with the workers' tables of instances. Empty without a lock file."""
+        return self._path and f"{self._path}.instances-"
 
     async def join(self, caller: Caller) -> bool:
         """Take a place; False where there is no lock file. Waits for a worker that is removing the entry."""
@@ -59,6 +80,7 @@ class Workers:
     def _clear_if_unused(self) -> None:
         """The status of workers that have all crashed is not that of their successors."""
         alone = self._locked(fcntl.LOCK_EX)
+        self.is_first = alone is not None
         if alone is not None:
             try:
                 os.ftruncate(alone, 0)
@@ -90,12 +112,16 @@ class Workers:
             raise OSError(f"{self._path} has been closed")
         return held
 
-    @contextmanager
-    def leaving(self) -> Iterator[bool]:
-        """Give the place up, and say whether no worker is left. If so, none joins during the block."""
+    def leave(self) -> None:
+        """Give up the place, and leave the files to other workers."""
         held, self._held = self._held, None
         if held is not None:
             _release(held)
+
+    @contextmanager
+    def leaving(self) -> Iterator[bool]:
+        """Give the place up, and say whether no worker is left. If so, none joins during the block."""
+        self.leave()
         if not self._path:
             yield True
             return
@@ -108,8 +134,9 @@ class Workers:
             yield alone is not None
         finally:
             if alone is not None:
-                with suppress(FileNotFoundError):
-                    os.unlink(self._path)
+                for path in (*glob.glob(f"{glob.escape(self.tables_prefix)}*"), self._path):
+                    with suppress(FileNotFoundError, PermissionError):  # the latter for a file of another user
+                        os.unlink(path)
                 _release(alone)
 
     def _locked(self, kind: int) -> int | None:

@@ -65,7 +65,8 @@ class ServiceTLS:
     def connector(self) -> aiohttp.TCPConnector:
         """For `aiohttp.ClientSession(connector=...)`: `https://db.service.consul/` goes to a passing instance."""
         resolver = ServiceResolver(self._caller, connect=True, directory=self._directory)
-        return _MutualConnector(resolver, ssl=self.client_context())
+        # Intentions are checked in the handshake, so no connection is kept.
+        return _MutualConnector(resolver, ssl=self.client_context(), force_close=True)
 
     @staticmethod
     def peer(connection: asyncio.BaseTransport | ssl.SSLSocket | None) -> Identity:

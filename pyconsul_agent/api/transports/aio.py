@@ -108,7 +108,6 @@ class AiohttpTransport:
 
     def __init__(self, connection: Connection, limits: Limits | None = None) -> None:
         self._connection = connection
-        self._tls = connection.context()
         self._base = "http://localhost" if connection.unix_path else connection.url
         self._loop = asyncio.get_running_loop()
         self._lanes = shared_lanes(connection.url, limits or Limits(), self._loop)
@@ -122,7 +121,7 @@ class AiohttpTransport:
         """`timeout` bounds the whole call. Raises NoAnswer."""
         if asyncio.get_running_loop() is not self._loop:
             raise ConsulError("this Consul is open in another event loop")
-        delivery = Delivery(self._connection.url, self._lanes, method.upper(), sendable(target, body), timeout, token)
+        delivery = Delivery(self._connection, self._lanes, method.upper(), sendable(target, body), timeout, token)
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)
         lane, turn = delivery.lane, asyncio.Event()
@@ -165,6 +164,7 @@ class AiohttpTransport:
             async with self._session(delivery.lane).request(
                 delivery.method, URL(self._base + delivery.target, encoded=True), data=body, allow_redirects=False,
                 server_hostname=self._connection.server_name, timeout=limits, headers=delivery.headers,
+                ssl=self._connection.context() or True,
             ) as answer:  # fmt: skip
                 return reply_of(answer.status, answer.headers.get, await answer.read())
         except aiohttp.ClientError:
@@ -182,8 +182,8 @@ class AiohttpTransport:
         if lane not in self._sessions:
             path = self._connection.unix_path
             options: dict[str, Any] = {"limit": 0, "keepalive_timeout": lane.idle_s}
-            connector = _Unix(path, **options) if path else _TCP(ssl=self._tls or True, **options)
-            self._sessions[lane] = aiohttp.ClientSession(connector=connector, headers=self._connection.headers)
+            connector = _Unix(path, **options) if path else _TCP(**options)
+            self._sessions[lane] = aiohttp.ClientSession(connector=connector)
         return self._sessions[lane]
 
     def _check_open(self) -> None:

@@ -167,9 +167,7 @@ class HTTPTransport:
         self._connection = connection
         self._limits = limits or Limits()
         self._lanes = shared_lanes(connection.url, self._limits, self._pid)
-        self._tls = connection.context()
         self._prefix = "" if connection.unix_path else urlsplit(connection.url).path
-        self._headers = {name: value.encode() for name, value in connection.headers.items()}
         self.is_closed = False
 
     def send(
@@ -177,7 +175,7 @@ class HTTPTransport:
     ) -> Reply:
         """`timeout` bounds the whole call. Raises NoAnswer."""
         self._forget_inherited()
-        delivery = Delivery(self._connection.url, self._lanes, method, sendable(target, body), timeout, token)
+        delivery = Delivery(self._connection, self._lanes, method, sendable(target, body), timeout, token)
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
         lane, turn = delivery.lane, _Turn()
@@ -208,7 +206,7 @@ class HTTPTransport:
         """A request, and its answer with the body still to be read. Raises FAILURES."""
         self._check_open()
         lane = self._lanes.calls if delivery is None else delivery.lane
-        link = self._kept(lane) or _Link(self._connection, self._tls)
+        link = self._kept(lane) or _Link(self._connection, self._connection.context())
         link.delivery, is_reusable = delivery, False
         try:
             self._busy.add(link)
@@ -235,10 +233,10 @@ class HTTPTransport:
         if link.sock is None:
             link.connect()
         self._check_open()
-        own = {name: value.encode() for name, value in link.delivery.headers.items()} if link.delivery else {}
+        headers = self._connection.headers if link.delivery is None else link.delivery.headers
         # A server that closes its side before it has the whole body has answered, if the answer is still there.
         with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-            link.request(method, self._prefix + target, body, self._headers | own)
+            link.request(method, self._prefix + target, body, {name: text.encode() for name, text in headers.items()})
         return link.getresponse()
 
     def _kept(self, lane: Lane) -> _Link | None:

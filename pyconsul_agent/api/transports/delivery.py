@@ -8,6 +8,7 @@ import re
 import ssl
 from http import HTTPStatus
 
+from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import RequestTimeout, no_answer
 from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, silence_s, wait_s
@@ -36,12 +37,18 @@ class Delivery:
     """One request, from the call to its answer."""
 
     def __init__(
-        self, url: str, lanes: Lanes, method: str, target: str, timeout: Duration | None, token: str | None = None
+        self,
+        connection: Connection,
+        lanes: Lanes,
+        method: str,
+        target: str,
+        timeout: Duration | None,
+        token: str | None = None,
     ) -> None:
-        self._url, self._lanes = url, lanes
+        self._connection, self._url, self._lanes = connection, connection.url, lanes
         self.method, self.target = method, target
-        self.headers = {} if token is None else {"X-Consul-Token": token}
-        """They replace those of the connection."""
+        self._own_headers = {} if token is None else {"X-Consul-Token": token}
+        self.headers = connection.headers | self._own_headers
         self.lane = lanes.of(method, target)
         self.was_sent = False
         """Whether the present attempt has a connection, so that the agent may have the request."""
@@ -88,6 +95,9 @@ class Delivery:
 
     def pause_after(self, reply: Reply) -> float | None:
         """How long to wait before it is sent again. None if this answer is the result."""
+        if _is_denied(reply) and (headers := self._connection.headers | self._own_headers) != self.headers:
+            self.headers, self.was_sent = headers, False  # the token was replaced while the request was on its way
+            return 0
         if not _is_limited(reply):
             return None
         if b"concurrent connections" in reply.body:
@@ -127,6 +137,13 @@ def _warn(text: str, *values: object) -> None:
     from pyconsul_agent.api.log import LOG  # commands do without `logging`
 
     LOG.warning(text, *values)
+
+
+def _is_denied(reply: Reply) -> bool:
+    """Return whether the token was refused, so that the request has changed nothing."""
+    if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
+        return b"ACL not found" in reply.body
+    return reply.status == HTTPStatus.FORBIDDEN
 
 
 def _is_limited(reply: Reply) -> bool:

@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 from flask import Flask
 
-from pyconsul_agent import Check, ConsulError, NoAnswer, WebService, sync
+from pyconsul_agent import Check, ConsulError, WebService, sync
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 
@@ -27,15 +27,12 @@ async def test_it_is_registered_for_each_lifespan(consul, consul_env):
             await service.consul.kv.get("a")
 
 
-async def test_without_consul_the_application_does_not_start(consul):
-    await consul.kill()
-    service, received, sent = WebService("web", url=consul.url), asyncio.Queue(), asyncio.Queue()
+async def test_a_start_that_fails_is_reported_to_the_server(consul):
+    service, received, sent = WebService("web", port=70000, url=consul.url), asyncio.Queue(), asyncio.Queue()
     received.put_nowait({"type": "lifespan.startup"})
-    with pytest.raises(NoAnswer):
+    with pytest.raises(ValueError, match="port"):
         await service.asgi(None)({"type": "lifespan"}, received.get, sent.put)
     assert sent.get_nowait()["type"] == "lifespan.startup.failed"
-    with pytest.raises(NoAnswer):
-        service.wsgi(None)
 
 
 async def test_without_consul_it_stops_with_a_warning(consul, caplog):

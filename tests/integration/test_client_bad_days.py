@@ -1,0 +1,351 @@
+"""Applications through outages: a start without Consul, rotated credentials, several agents, instances that hang."""
+
+import asyncio
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+from contextlib import AsyncExitStack, closing
+
+import aiohttp
+import httpx
+import pytest
+import requests
+from aiohttp import web
+
+from pyconsul_agent import Cluster, ConfigError, Consul, NoAnswer, PermissionDenied, WebService, sync
+from pyconsul_agent.api import discovery, registration, workers
+from pyconsul_agent.api.connection import with_fallbacks
+from pyconsul_agent.api.discovery import Destinations
+from pyconsul_agent.env import boot_clock
+from tests.support.certificates import Authority
+from tests.support.waiting import PATIENCE_S, eventually, wait_for
+
+ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT_TOKEN}}
+HOST = "stock.service.consul"
+URL = f"http://{HOST}/"
+
+
+@pytest.fixture(autouse=True)
+def quick_and_private(monkeypatch, tmp_path):
+    monkeypatch.setattr(registration, "POLL_S", 0.02)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+@pytest.fixture
+def silent():
+    """The port of a server that accepts connections and never responds."""
+    with socket.create_server(("127.0.0.1", 0), backlog=256) as listener:
+        yield listener.getsockname()[1]
+
+
+@pytest.fixture
+def refusing():
+    """The URL of a port that refuses connections."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{bound.getsockname()[1]}"
+
+
+async def serve(stack, handler, port=0, tls=None):
+    runner = web.ServerRunner(web.Server(handler))
+    await runner.setup()
+    stack.push_async_callback(runner.cleanup)
+    await web.TCPSite(runner, "127.0.0.1", port, ssl_context=tls).start()
+    return runner.addresses[0][1]
+
+
+@pytest.fixture
+async def stack():
+    async with AsyncExitStack() as opened:
+        yield opened
+
+
+# --- a start without Consul -------------------------------------------------------------------------------------------
+
+
+def test_a_wsgi_application_starts_without_consul_and_logs_once(consul, caplog):
+    consul.kill()
+    with closing(WebService("web", url=consul.url)) as service:
+        service.wsgi(None)
+        consul.restart()
+        wait_for(lambda: consul.client.instances("web"), "the registration")
+    assert [text.partition(",")[0] for text in caplog.messages] == ["cannot register web with Consul"]
+
+
+async def test_a_lifespan_starts_without_consul_and_registers_later(consul):
+    await consul.kill()
+    async with WebService("web", url=consul.url).lifespan():
+        await consul.restart()
+        assert await eventually(lambda: consul.client.instances("web"))
+
+
+def test_an_agent_that_hangs_does_not_hold_up_the_start(monkeypatch, caplog):
+    monkeypatch.setattr(registration, "START_S", 0.05)
+    listener = socket.create_server(("127.0.0.1", 0))
+    with WebService("web", url=f"127.0.0.1:{listener.getsockname()[1]}").running(), listener:
+        assert "timed out" in caplog.text
+
+
+@pytest.mark.consul(acl=ACL)
+def test_a_wrong_token_stops_the_first_worker_but_not_one_that_joins_others(consul, caplog):
+    denied = WebService("web", url=consul.url, token=consul.client.acl.create_token().secret)
+    with pytest.raises(PermissionDenied), denied.running():
+        pass
+    with WebService("web", url=consul.url, token=ROOT_TOKEN).running(), denied.running():
+        assert "cannot register web" in caplog.text
+
+
+async def test_a_replaced_worker_leaves_the_entry_and_its_instances_to_the_next(consul, monkeypatch, tmp_path):
+    await consul.service("stock", port=81)
+    with monkeypatch.context() as patch:
+        patch.setattr(workers, "SUPERVISORS", (__name__,))
+        async with (old := WebService("web", url=consul.url)).lifespan():
+            assert await old.consul.resolver().resolve(HOST)
+    assert "web" in await consul.client.agent.services()
+    await consul.kill()
+    async with (new := WebService("web", url=consul.url)).lifespan():
+        assert [found["port"] for found in await new.consul.resolver().resolve(HOST)] == [81]
+    assert not list(tmp_path.glob("pyconsul-*.lock*"))
+
+
+async def test_a_def_handler_has_a_blocking_client_with_the_services_timeout(consul):
+    with closing(WebService("web", url=consul.url, timeout=42)) as service:
+        async with service.lifespan():
+            assert await asyncio.to_thread(lambda: service.sync_consul.kv.put("a", "1"))
+            assert service.sync_consul._timeout_s == service.consul._timeout_s == 42
+
+
+FORK = """
+import os, sys
+from pyconsul_agent import sync
+from pyconsul_agent.api.caller import finish
+consul = sync.Consul(sys.argv[1])
+print(list(finish(consul._directory.destinations("stock.service.consul")))[0][1], flush=True)
+sys.stdin.readline()
+if os.fork() == 0:
+    print(list(finish(consul._directory.destinations("stock.service.consul")))[0][1], flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_child_that_is_forked_in_an_outage_has_its_parents_instances(consul):
+    consul.service("stock", port=81)
+    command = [sys.executable, "-c", FORK, consul.url]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        assert program.stdout.readline() == "81\n"
+        consul.kill()
+        assert program.communicate("\n", PATIENCE_S)[0] == "81\n"
+
+
+# --- credentials ------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def token_file(tmp_path, monkeypatch):
+    path = tmp_path / "token"
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", str(path))
+    return path
+
+
+@pytest.mark.consul(acl=ACL)
+def test_a_lock_and_a_registration_move_to_a_new_token(consul, token_file):
+    old, new = (consul.client.acl.create_token(policies=["global-management"]) for _ in range(2))
+    token_file.write_text(old.secret)
+    with sync.Consul(consul.url) as client, client.registered("web") as entry, client.lock("a", interrupt=False):
+        token_file.write_text(new.secret)
+        consul.client.acl.delete_token(old.accessor)
+        assert client.kv.put("b", "1")
+        entry.set_status("warning")
+        wait_for(lambda: consul.client.instances("web", passing=False)[0].status == "warning", "the new status")
+    assert consul.client.sessions.all() == []
+
+
+@pytest.mark.consul(acl=ACL)
+async def test_a_watch_that_waits_with_the_old_token_goes_on_with_the_new(consul, token_file):
+    old = await consul.client.acl.create_token(policies=["global-management"])
+    token_file.write_text(old.secret)
+    async with Consul(consul.url) as client:
+        values = client.kv.watch("a")
+        assert await anext(values) is None
+        following = asyncio.ensure_future(anext(values))
+        assert await eventually(lambda: any("index=" in str(each) for each in consul.requests))
+        token_file.write_text(ROOT_TOKEN)
+        await consul.client.acl.delete_token(old.accessor)
+        await consul.kv.put("a", "1")
+        assert (await following).text == "1"
+
+
+def test_an_unusable_token_file_leaves_the_last_token_and_is_logged_once(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "token").write_text("first")
+    connection = with_fallbacks({"CONSUL_HTTP_TOKEN_FILE": "token", "CONSUL_HTTP_TOKEN": "other"}, "agent")
+    monkeypatch.chdir("/")
+    (tmp_path / "token").write_text("")
+    assert [connection.headers["X-Consul-Token"] for _ in range(3)] == ["first"] * 3
+    assert len(caplog.messages) == 1
+    (tmp_path / "token").write_text("second\r\n", encoding="utf-16")
+    assert connection.headers["X-Consul-Token"] == "second"
+
+
+async def test_new_certificate_files_are_used_by_both_clients(tmp_path, monkeypatch):
+    async def leader(request):
+        return web.json_response("a")
+
+    def rotate():
+        authority = Authority()
+        certificate, key = authority.sign("localhost")
+        for name, text in {"ca": authority.pem, "cert": certificate, "key": key}.items():
+            (tmp_path / name).write_text(text)
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca")
+        context.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+        context.verify_mode = ssl.CERT_REQUIRED
+        return context
+
+    for name, file in {"CACERT": "ca", "CLIENT_CERT": "cert", "CLIENT_KEY": "key"}.items():
+        monkeypatch.setenv(f"CONSUL_{name}", str(tmp_path / file))
+    monkeypatch.setenv("CONSUL_TLS_SERVER_NAME", "localhost")
+    async with AsyncExitStack() as clients:
+        async with AsyncExitStack() as first:
+            port = await serve(first, leader, tls=rotate())
+            awaited = await clients.enter_async_context(Consul(f"https://127.0.0.1:{port}"))
+            blocking = clients.enter_context(sync.Consul(awaited.url))
+            assert (await awaited.send("GET", "/")).status == 200
+        await serve(clients, leader, port, rotate())
+        assert (await awaited.send("GET", "/")).status == 200
+        assert (await asyncio.to_thread(blocking.send, "GET", "/")).status == 200
+        blocking.close()
+
+
+# --- several agents ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("text", "urls"),
+    [
+        ("a:1, b:2", ["http://a:1", "http://b:2"]),
+        ("unix:///run/a,b,http://c", ["unix:///run/a,b", "http://c"]),
+        ("http://user:pass,word@a", ["http://a"]),
+    ],
+)
+def test_addresses_are_separated_by_commas(text, urls):
+    connection = with_fallbacks({"CONSUL_HTTP_ADDR": text})
+    assert [each.url for each in (connection, *connection.fallbacks)] == urls
+
+
+@pytest.mark.parametrize("url", ["a:1,", ["a:1", ""], "https://a:1,b:2"])
+def test_an_incomplete_list_of_addresses_is_refused(url):
+    with pytest.raises(ConfigError):
+        sync.Consul(url)
+
+
+async def test_calls_fail_over_but_those_about_the_agent_itself_do_not(consul, refusing):
+    async with Consul([refusing, consul.url]) as client:
+        assert await client.kv.put("a", "1")
+        with pytest.raises(NoAnswer, match=refusing):
+            await client.agent.register("web")
+
+
+def test_a_write_that_may_have_been_done_is_not_sent_to_the_next_agent(consul, silent):
+    with sync.Consul([f"127.0.0.1:{silent}", consul.url]) as client:
+        with pytest.raises(NoAnswer) as caught:
+            client.kv.put("a", "1", timeout=0.1)
+        assert caught.value.outcome_unknown
+        assert client.kv.get("a") is None
+
+
+async def test_an_entry_moves_to_the_next_agent_only_if_it_has_an_address_of_its_own():
+    async with Cluster(servers=1, clients=1) as cluster:
+        (server,), (local,) = cluster.servers, cluster.clients
+        async with (
+            Consul([local.url, server.url]) as client,
+            client.registered("stays", ttl=0.3),
+            client.registered("moves", address="10.0.0.1", ttl=0.3),
+        ):
+            await local.kill()
+            assert await eventually(server.client.agent.services)
+            assert list(await server.client.agent.services()) == ["moves-10.0.0.1"]
+        assert await server.client.agent.services() == {}
+
+
+# --- instances that hang ----------------------------------------------------------------------------------------------
+
+
+async def getter(library, url, stack):
+    """Return a function that calls the service with a timeout."""
+    awaited = await stack.enter_async_context(Consul(url))
+    blocking = stack.enter_context(sync.Consul(url))
+    if library == "aiohttp":
+        session = await stack.enter_async_context(aiohttp.ClientSession(connector=awaited.connector()))
+
+        async def get(timeout_s):
+            async with session.get(URL, timeout=aiohttp.ClientTimeout(total=timeout_s)) as response:
+                await response.read()
+
+        return get
+    if library == "async httpx":
+        client = await stack.enter_async_context(httpx.AsyncClient(transport=awaited.httpx_transport(verify=False)))
+        return lambda timeout_s: client.get(URL, timeout=timeout_s)
+    if library == "httpx":
+        client = stack.enter_context(httpx.Client(transport=blocking.httpx_transport(verify=False)))
+    else:
+        client = stack.enter_context(requests.Session())
+        client.mount("http://", blocking.requests_adapter())
+    return lambda timeout_s: asyncio.to_thread(client.get, URL, timeout=timeout_s)
+
+
+async def empty(request):
+    return web.Response()
+
+
+@pytest.mark.parametrize("library", ["aiohttp", "async httpx", "httpx", "requests"])
+async def test_an_instance_that_hangs_is_named_and_then_avoided(consul, silent, stack, monkeypatch, library):
+    first = port = await serve(stack, empty)
+    monkeypatch.setattr(Destinations, "_drawn", lambda found: sorted(found._all, key=lambda each: each[1] != first))
+    await consul.service("stock", id="hangs", address="127.0.0.1", port=silent)
+    await consul.service("stock", address="127.0.0.1", port=port)
+    get = await getter(library, consul.url, stack)
+    await get(PATIENCE_S)
+    first = silent
+    for _ in range(discovery.TIMEOUTS_MAX):
+        with pytest.raises((TimeoutError, httpx.ReadTimeout, requests.ReadTimeout), match=str(silent)):
+            await get(0.25)
+    await get(PATIENCE_S)
+
+
+def test_hanging_instances_stay_the_last_resort_and_get_one_more_request_later(monkeypatch):
+    now = 0
+    monkeypatch.setattr(boot_clock, "now", lambda: now)
+    a, b = ("a", 1), ("b", 1)
+    found = Destinations([(a, 1), (b, 1)], is_ordered=True)
+    for _ in range(10):
+        found.note_timeout(a)
+        found.note_timeout(b)
+    assert list(found) == [a, b]
+    found.note_response(b)
+    assert list(found) == [b, a]
+    now = discovery.HANGING_S
+    assert list(found) == [a, b]
+    found.note_timeout(a)
+    now += 2 * discovery.HANGING_S - 1
+    assert list(found) == [b, a]
+
+
+async def test_the_connector_keeps_connections_for_each_instance_but_not_for_a_post(consul, stack):
+    async def peer(request):
+        return web.json_response([request.transport.get_extra_info(end)[1] for end in ("sockname", "peername")])
+
+    async def connections(method, url, count):
+        return {tuple(await (await session.request(method, url)).json()) for _ in range(count)}
+
+    ports = [await serve(stack, peer) for _ in range(2)]
+    services = [await consul.service("stock", id=str(port), address="127.0.0.1", port=port) for port in ports]
+    async with Consul(consul.url) as client, aiohttp.ClientSession(connector=client.connector()) as session:
+        assert sorted(port for port, _ in await connections("GET", URL, 60)) == sorted(ports)
+        assert len(await connections("GET", f"http://127.0.0.1:{ports[0]}/", 5)) == 1
+        assert len(await connections("POST", URL, 5)) == 5
+        await services[0].set_status("critical")
+        assert [port for port, _ in await connections("GET", URL, 20)] == [ports[1]]
