@@ -26,6 +26,7 @@ FAILED_POLLS_MAX = 120
 QUIET_POLLS = 20
 """Of a stage, before it names the machines that it waits for."""
 NO_LEADER = str(NoLeader())
+UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  (an error message)
 REMOVAL_REPEATS_MAX = 6
 START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
@@ -42,6 +43,10 @@ DATA_DIR = Flag(
     f"{', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
     shown="path",
 )
+
+
+class TokenReplaced(Failure):
+    """The servers no longer know the token with which they accepted this command."""
 
 
 def ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
@@ -139,7 +144,13 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
         context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
     if revoked := ", ".join(begun.get("RevokedTokens") or ()):
         context.say(f"Join tokens that it knew are revoked: {revoked}. New machines need one from `cluster token`.")
-    _follow(context, begun)
+    try:
+        _follow(context, begun)
+    except TokenReplaced:
+        context.say(
+            f"The removal has replaced the token that this command used: take the new {ADMIN_FILE} from a server."
+        )
+        context.say("The servers finish the rotation within a minute.")
     context.say(f"Removed {arguments[0]}")
     if begun.get("ReplacesBackupKey"):
         context.say("It knew the backups' key, which is replaced: copy backup.key again, since new backups need it")
@@ -204,7 +215,7 @@ def _follow_stage(context: Context, progress: Any) -> Any:
 
 def _next_progress(context: Context, generation: int) -> Any:
     """A deposed leader, or one that has just restored a snapshot, may tell of an earlier generation."""
-    cause = ""
+    cause, refusals = "", 0
     for _ in range(FAILED_POLLS_MAX):
         context.out.flush()
         time.sleep(POLL_S)
@@ -214,6 +225,9 @@ def _next_progress(context: Context, generation: int) -> Any:
             if NO_LEADER in str(error) and NO_LEADER not in cause:
                 context.say("    (waiting for a leader)")
             cause = str(error)
+            refusals += error.status == 403 and UNKNOWN_TOKEN in cause
+            if refusals > REFUSED_POLLS_MAX:
+                raise TokenReplaced(f"The servers go on, but their progress cannot be read: {cause}") from None
             continue
         if progress["Generation"] >= generation:
             return progress
