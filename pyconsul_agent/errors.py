@@ -309,7 +309,7 @@ class StartAgain(ConsulError):
 
 
 class Removed(ConsulError):
-    """This machine was removed from its cluster: no further start can succeed."""
+    """This machine was removed from its cluster, or its restore was needless: no further start can succeed."""
 
 
 class StorageError(ConsulError):

@@ -119,15 +119,17 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
     )  # or it may come amid the rotation
     lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
     wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
-    with whole("backup") as page:
+    with whole("backup") as page, whole("restore") as restoring:
         page.run("cp /var/lib/pyconsul/backup.key", lost[0])
         for server in lost:
             server.power_off()
         new = enrolled.lan.add("s4", "10.0.0.4")
         assert "KVS" in page.run("snapshot inspect", new)
-        page.run("-init -restore", new)
+        assert "web/" in restoring.run("-trial", new)
+        restoring.run("install -init -restore", new)
+        assert "have not returned: s1, s2, s3." in restoring.run("cluster takeover", new)
         wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client returns")
-        page.run("cluster remove", new)
+        restoring.run("cluster remove", new)
         assert "new backups open only with it" in page.run("rotate backup", new)
     enrolled.servers = [new]
     enrolled.until_well()

@@ -165,6 +165,7 @@ METHODS: Mapping[str, Access] = {
     "Enrollment.Remove": needs("acl:write"),
     "Enrollment.Rotate": needs("acl:write"),
     "Enrollment.SetBackupKey": needs("acl:write"),
+    "Enrollment.TakeOver": needs("acl:write"),
     "Enrollment.TokenCreate": needs("acl:write"),
     "Enrollment.TokenList": needs("acl:write"),
     "Enrollment.TokenRevoke": needs("acl:write"),

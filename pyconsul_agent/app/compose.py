@@ -77,6 +77,10 @@ class Agent:
         *,
         reread: Reread | None = None,
     ) -> None:
+        if options.enrolled is not None and options.enrolled.is_trial:
+            from pyconsul_agent.env.isolation import isolated
+
+            env = isolated(env, (options.resolved.advertise, options.ports.server))
         self.options = self._started_with = options
         self._env = env
         self._issued: IssuedCertificate | None = None
@@ -219,7 +223,7 @@ class Agent:
             await self._encrypt()
         await self.delegate.start()
         if self._enrollment is not None:
-            self._enrollment.start(self._tasks, self.delegate.lan, self._joins.find, self._fatal)
+            self._enrollment.start(self._tasks, self.delegate, self._joins.find, self._fatal)
         self._tasks.start(self._stop_if_copy(), "twin watch")
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.earlier_cluster import give_way
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
+from pyconsul_agent.app.leader_polls import LeaderPolls
 from pyconsul_agent.app.restore_rejoin import RestoreRejoin
+from pyconsul_agent.app.survivor import Survivor
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -21,7 +24,10 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, RPCError
+from pyconsul_agent.runtime.enrollment.census import Census
+from pyconsul_agent.runtime.enrollment.final_stop import recording_stops
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
+from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
@@ -33,6 +39,9 @@ from pyconsul_agent.structs.enrollment import Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
+
+if TYPE_CHECKING:
+    from pyconsul_agent.app.factories import Node
 
 CA_COPY_RETRY_S = 5.0
 
@@ -85,7 +94,7 @@ class Enrollment:
         """The part of a server."""
         self._backups = make_backups(self._options, core, self._identity_store)
         self._service = EnrollmentService(
-            core, remote, is_ready, self._identity_store, self._lifetime_s, self._before_return, self._backups
+            core, remote, is_ready, self._identity_store, self._lifetime_s, self._earlier, self._backups
         )
         self._peers.is_client = self._service.is_client
         return self._service
@@ -94,33 +103,35 @@ class Enrollment:
         """For the findings."""
         return BackupStatus() if self._backups is None else self._backups.status()
 
-    def start(self, tasks: TaskOwner, lan: GossipPool, find: Find, fatal: Callable[[BaseException], None]) -> None:
-        """Once the pool runs."""
-        options, env, identity_store = self._options, self._env, self._identity_store
-        self._lan = lan
+    def start(self, tasks: TaskOwner, node: Node, find: Find, fatal: Callable[[BaseException], None]) -> None:
+        """Start the background work, once the node's gossip pool runs."""
+        options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
+        self._lan = lan = node.lan
+        fatal = recording_stops(env.files, options.data_dir, log, fatal)
         seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, identity_store.key)
-        reunion = RestoreRejoin(
-            identity_store, exchange, seeds, lan, env, self._log, data_dir=options.data_dir, fatal=fatal
-        )
-        renewal = Renewal(identity_store, exchange, seeds, lan, env, self._log, reunion.take, fatal)
-        self._reunion = reunion
+        census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
+        renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
+        survivor = Survivor(options, env, log, identity_store, exchange, census, lan, record, fatal=fatal)
         tasks.start(renewal.keep(), "enrollment's file")
         if options.enrollment.ca_copy:
-            tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, self._log), "copy of the CA")
+            tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, log), "copy of the CA")
+        tasks.start(LeaderPolls(node, options.datacenter, record).run(), "record of leaders")
+        tasks.start(survivor.run(), "search for a restored cluster")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
         else:
+            self._reunion = RestoreRejoin(options, env, log, identity_store, census, lan, record, fatal=fatal)
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
-            tasks.start(give_way(identity_store, exchange, seeds, fatal), "search for an earlier cluster")
-            tasks.start(reunion.call(), "call after a restore")
+            tasks.start(give_way(identity_store, census, fatal), "search for an earlier cluster")
+            tasks.start(self._reunion.call(self._service.hosts), "call after a restore")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
 
-    async def _before_return(self) -> None:
+    def _earlier(self) -> RestoreRejoin:
         if self._reunion is None:
             raise RPCError("this server is starting")
-        await self._reunion.admit()
+        return self._reunion
 
     def _use(self, grant: Grant) -> None:
         authorities = certificates("".join(each.certificate for each in grant.trust.authorities))

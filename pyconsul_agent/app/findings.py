@@ -140,6 +140,7 @@ class Findings:
             coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
             backups=self._backups(),
+            is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
         self._ledger.take(seen, clock.monotonic())
         node.reports.publish(

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from contextlib import aclosing
 
 from pyconsul_agent.agent.persist import lock_data_dir
-from pyconsul_agent.app import restore
-from pyconsul_agent.app.earlier_cluster import founded_already, greetings
+from pyconsul_agent.app import recovered_start, restore
+from pyconsul_agent.app.earlier_cluster import founded_already, refuse_living_servers
 from pyconsul_agent.app.joins import Find, finder
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.config.trial import TRIAL_NOTICE
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -19,7 +20,9 @@ from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
+from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
+from pyconsul_agent.runtime.enrollment.final_stop import refuse_if_stopped
 from pyconsul_agent.runtime.enrollment.identity_store import own_key, write_identity
 from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_prepared, token_rows, with_prepared_ca
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
@@ -31,9 +34,10 @@ from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
     """Found a cluster, restore or join one, unless that is done. Raises ConfigError with the cause and the cure."""
     path = f"{options.data_dir}/{IDENTITY_FILE}"
-    if options.enrolled is None or env.files.exists(path):
-        if env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
-            _begin_anew(options.data_dir, env, log)
+    if options.enrolled is None:
+        return
+    if env.files.exists(path):
+        await _later_start(options, env, log)
         return
     token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
     if not NODE_NAME.fullmatch(options.node_name):
@@ -44,16 +48,15 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     try:
         key = own_key(env.files, options.data_dir, make=True)
         restore.clear_unfinished(env.files, options.data_dir)
+        census = _census_of(options, env, log, key)
         if token is not None:
             identity = await _joined(options, env, log, key, token)
         elif options.enrolled.restore:
-            exchange, seeds = exchange_of(options, env, key), seeds_of(options, env, finder(options, env, log))
-            identity = await restore.restored(
-                options, options.enrolled, env, log, key, exchange=exchange, seeds=seeds, storage=storage
-            )
+            identity = await restore.restored(options, options.enrolled, env, log, key, census=census, storage=storage)
         elif options.enrolled.init_file:
-            identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file)
+            identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file, census)
         else:
+            await refuse_living_servers(census, options.node_name)
             identity = _founded(options, env, key)
         try:
             write_identity(env.files, path, identity)
@@ -61,12 +64,30 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
             raise ConfigError(f"cannot store the enrollment: {reason_of(error)}; mend that and start again") from None
     finally:
         unlock()
-    if options.enrolled.restore:
-        log.info("Restored the cluster. Its surviving machines return by themselves")
+    if identity.is_trial:
+        log.warn(TRIAL_NOTICE)
+    elif options.enrolled.restore:
+        log.info("Restored the cluster")
     elif token is None:
         log.info("Founded a cluster with TLS, ACLs and gossip encryption. `cluster token` prints a join token")
     else:
         log.info("Enrolled", role=identity.grant.role)
+
+
+async def _later_start(options: Options, env: Env, log: Log) -> None:
+    """Do what must precede Raft on a machine that is enrolled already. Raises ConfigError or Removed."""
+    refuse_if_stopped(env.files, options.data_dir)
+    if options.enrolled is not None and options.enrolled.is_trial:
+        log.warn(TRIAL_NOTICE)
+    elif env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
+        _begin_anew(options.data_dir, env, log)
+    elif options.server and recovered_start.is_requested(env.files, options.data_dir):
+        key = own_key(env.files, options.data_dir, make=False)
+        await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key))
+
+
+def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> Census:
+    return Census(exchange_of(options, env, key), seeds_of(options, env, finder(options, env, log)))
 
 
 def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
@@ -99,7 +120,9 @@ def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
     return Identity(name=options.node_name, grant=grant, founding=True)
 
 
-async def _founded_as_prepared(options: Options, env: Env, log: Log, key: issuing.Key, path: str) -> Identity:
+async def _founded_as_prepared(
+    options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: Census
+) -> Identity:
     try:
         prepared = read_prepared(env.files.read(path, bytes_max=FILE_BYTES_MAX))
     except OSError as error:
@@ -108,9 +131,9 @@ async def _founded_as_prepared(options: Options, env: Env, log: Log, key: issuin
         raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
     if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(f"{path} is prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
-    seeds, voucher = seeds_of(options, env, finder(options, env, log)), certificates.fingerprint_of(prepared.authority)
-    for server in await greetings(exchange_of(options, env, key), seeds, [voucher]):
+    for server in (await census.take([certificates.fingerprint_of(prepared.authority)], with_seeds=True)).greeted:
         raise ConfigError(founded_already(server, options.node_name))
+    await refuse_living_servers(census, options.node_name)
     if prepared.ends <= env.clock.wall_ns() // 10**9:
         raise ConfigError(
             f"{path} has expired by this machine's clock: if its cluster exists, enroll with a new join token in "

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.app.compose import START_AGAIN, Agent
+from pyconsul_agent.app.compose import REMOVED, START_AGAIN, Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
 from pyconsul_agent.app.preflight import judge
 from pyconsul_agent.app.reload import Reread
@@ -26,7 +26,7 @@ from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConfigError, ConsulError, one_line
+from pyconsul_agent.errors import ConfigError, ConsulError, Removed, one_line
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from pyconsul_agent.telemetry.sinks import StreamSink
 
@@ -209,7 +209,7 @@ def _failed(logs: LogStream, error: Exception, *, started: bool) -> int:
     else:
         logs.release()
         logs.logger().error("Error starting agent", error=text)
-    return 1
+    return REMOVED if isinstance(error, Removed) else 1
 
 
 def _warnings(options: Options, log: Any, wall_ns: int) -> None:

@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.agent.persist import node_id
-from pyconsul_agent.app.earlier_cluster import greetings
 from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, SET_ASIDE, Enrolled, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, reason_of
-from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment import certificates, grants, takeover
+from pyconsul_agent.runtime.enrollment.census import Census
+from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE
-from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.server.enrollment.restoring import SavedCluster, authorities_in
+from pyconsul_agent.server.enrollment.restoring import SavedCluster
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.enrollment import SERVER, Identity
 from pyconsul_agent.structs.raft import Suffrage
@@ -32,6 +32,8 @@ from pyconsul_agent.wire.go.gotime import format_time
 NEXT_FILE = "enrollment.next"
 """The identity with which a surviving server starts next."""
 AWAITED_S = 7 * 86400
+SETTLE_S = 3.0
+"""A follower names a dead leader for up to two seconds. Machines would take that for a leader after the restore."""
 
 
 class Awaited(GoStruct):
@@ -42,6 +44,8 @@ class Awaited(GoStruct):
     hosts: tuple[str, ...] = wire("Hosts", default=())
     has_followers: bool = wire("Followers", default=False)
     """Whether any machine has come over from the earlier cluster."""
+    is_unlisted: bool = wire("Unlisted", default=False, json_omit=True)
+    """After `operator recover`: the machines have yet to be read from the catalog."""
 
 
 async def restored(
@@ -51,8 +55,7 @@ async def restored(
     log: Log,
     key: issuing.Key,
     *,
-    exchange: Exchange,
-    seeds: Seeds,
+    census: Census,
     storage: Callable[[Options], RaftStorage],
 ) -> Identity:
     """Make raft's state from the archive; the identity that completes the restore. Raises ConfigError."""
@@ -63,13 +66,15 @@ async def restored(
         )
     if name in saved.machines and saved.machines[name].role != SERVER:
         raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
-    survivors = await _survivors(saved, exchange, seeds)
+    survivors, found_down = ([], False) if asked.is_trial else await _survivors(saved, census)
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
     if now < certificates.start_of(saved.trust.authorities[0].certificate):
         raise ConfigError("-restore: by this machine's clock the archive's cluster is not founded yet: set the clock")
     others = {each: node.address for each, node in saved.nodes.items() if each != name}
     awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))
+    if asked.is_trial:
+        awaited = Awaited()
     try:
         env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited))
         if name in saved.nodes and saved.nodes[name].id:  # or the catalog would hold the name for another node's
@@ -85,12 +90,18 @@ async def restored(
         log.warn("Surviving servers may hold later writes, and will set their data aside", servers=" ".join(survivors))
     if saved.lacks_connect_ca:
         log.warn("Connect's CA is encrypted in the archive: `snapshot restore -ca-key-file` brings it back")
-    trust = saved.trust_after(name, certificates.fingerprint(public), now)
+    trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
+    servers = tuple(each.address for each in saved.meta.configuration.servers or ())
+    if asked.is_trial:
+        trust, servers = takeover.for_trial(trust, env.token_bytes(grants.SECRET_BYTES)), ()
+    elif not found_down:
+        log.warn(takeover.UNCONFIRMED)
     return Identity(
         name=options.node_name,
         grant=grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl)),
-        servers=tuple(each.address for each in saved.meta.configuration.servers or ()),
+        servers=servers,
         restored_from=asked.restore,
+        is_trial=asked.is_trial,
     )
 
 
@@ -108,16 +119,21 @@ async def _read(env: Env, asked: Enrolled) -> SavedCluster:
         raise ConfigError(f"cannot restore {asked.restore}: {error.reason}") from None
 
 
-async def _survivors(saved: SavedCluster, exchange: Exchange, seeds: Seeds) -> list[str]:
-    """The cluster's servers that answer. Raises ConfigError if they need no restore, or could not follow this one."""
+async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bool]:
+    """Return the cluster's servers that respond, and whether those that might be running are too few for a quorum.
+
+    Raises ConfigError if they need no restore, or could not follow this one.
+    """
+    await sleep(SETTLE_S)
     servers = saved.meta.configuration.servers or ()
-    answers = await greetings(exchange, seeds, saved.authorities, [each.address for each in servers])
-    found = {server: each for server, each in answers.items() if each.begins == saved.trust.begins}
+    count = await census.take(saved.authorities, [each.address for each in servers], with_seeds=True)
+    greetings = {server: each.greeting for server, each in count.greeted.items()}
+    found = {server: each for server, each in greetings.items() if each.begins == saved.trust.begins}
     voters = [each.address for each in servers if each.suffrage == Suffrage.VOTER]
     if any(each.has_leader for each in found.values()) or 2 * sum(each in found for each in voters) > len(voters):
         raise ConfigError(
             f"-restore: the archive's cluster has a quorum ({', '.join(found)}): enroll this machine with a join "
-            "token instead; `snapshot restore` replaces the data of a running cluster"
+            "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
         )
     for server, each in found.items():
         if authorities_in(each.succession[-1:])[0] not in saved.authorities:
@@ -125,7 +141,8 @@ async def _survivors(saved: SavedCluster, exchange: Exchange, seeds: Seeds) -> l
                 f"-restore: the CA was replaced after this archive, so no machine would return: restore the newest "
                 f"backup of the server at {server}, and then this one with `snapshot restore` if you need its data"
             )
-    return list(found)
+    possible = sum(each in found or each in count.unreachable for each in voters)
+    return list(found), 2 * possible <= len(voters)
 
 
 def clear_unfinished(files: Files, data_dir: str) -> None:

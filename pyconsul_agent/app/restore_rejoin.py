@@ -1,151 +1,249 @@
-"""Regathers a cluster after a restore: the restored server calls the machines, and a surviving one joins it."""
+"""A restored or recovered server's side of a takeover: calls the earlier machines, and stops if their cluster lives.
+
+`survivor` is the other side.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from pyconsul_agent.app.earlier_cluster import greetings
-from pyconsul_agent.app.restore import NEXT_FILE, Awaited
+from pyconsul_agent.app.restore import Awaited
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.config.enrolled import RESTORE_FILE
-from pyconsul_agent.env.base import Env
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, StartAgain, reason_of
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import ConsulError, DecodeError, NetError, Removed, RPCError, reason_of
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
-from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, write_identity
-from pyconsul_agent.runtime.enrollment.renewal import Seeds, generation_of
+from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.runtime.enrollment.census import Census
+from pyconsul_agent.runtime.enrollment.certificates import authorities_in
+from pyconsul_agent.runtime.enrollment.exchange import Greeted
+from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
+from pyconsul_agent.runtime.enrollment.renewal import generation_of
+from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
-from pyconsul_agent.server.enrollment.restoring import authorities_in
-from pyconsul_agent.structs.enrollment import Grant
+from pyconsul_agent.structs.enrollment import Span
+from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.swim.keyring import Keyring
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
-CALL_S, CALL_S_MAX = 1.0, 60.0
+CALL_S, CALL_S_MAX = 1.0, 10.0
 CALLS_AT_ONCE = 32
+KNOCK_S_MAX = 2.0
+KNOCKING_ROUNDS = 3
+"""Rounds before the gossip pools are merged, so that the machines of a living cluster can object first."""
 LOOK_REUSED_S = 1.0
 NAMED_AFTER_S = 120.0
+WILDCARDS = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
 
 
 class RestoreRejoin:
-    """`fatal` ends the agent; with `StartAgain` it begins anew."""
+    """Implements `granting.EarlierCluster`. `fatal` stops the agent."""
 
     def __init__(
         self,
-        identity_store: IdentityStore,
-        exchange: Exchange,
-        seeds: Seeds,
-        lan: GossipPool,
+        options: Options,
         env: Env,
         log: Log,
+        identity_store: IdentityStore,
+        census: Census,
+        lan: GossipPool,
+        record: LeaderRecord,
         *,
-        data_dir: str,
         fatal: Callable[[ConsulError], None],
     ) -> None:
-        self._identity_store = identity_store
-        self._exchange = exchange
-        self._seeds = seeds
-        self._lan = lan
+        self._options = options
         self._env = env
         self._log = log
-        self._data_dir = data_dir
+        self._own = identity_store
+        self._census = census
+        self._lan = lan
+        self._record = record
         self._fatal = fatal
+        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._path = f"{options.data_dir}/{RESTORE_FILE}"
+        self._awaited = self._stored = self._load()
+        self._storing = asyncio.Lock()
         self._looking = asyncio.Lock()
         self._rival, self._reused_until = "", 0.0
-        self._has_followers = False
 
-    def take(self, grant: Grant) -> None:
-        """Use a grant of another server. One of a restored cluster cannot be used beside this server's raft state."""
-        own = self._identity_store
-        if grant.trust.restored <= own.trust.restored:
-            own.take(grant)
-            return
-        identity = replace(own.identity, grant=grant, founding=False)
+    def _load(self) -> Awaited:
+        """Read RESTORE_FILE. A server without it has joined an established cluster, or has stopped calling."""
         try:
-            write_identity(self._env.files, f"{self._data_dir}/{NEXT_FILE}", identity)
-        except OSError as error:
-            self._log.error("cannot join the restored cluster, trying again", error=reason_of(error))
-        else:
-            self._fatal(StartAgain("the cluster was restored from a backup, and this server joins it"))
+            return decode(Awaited, parse(self._env.files.read(self._path)))
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, DecodeError) as error:
+            self._log.warn("cannot read which machines to call: give them -retry-join", error=str(error))
+        return Awaited(has_followers=True)
 
-    async def admit(self) -> None:
-        """Before a machine of the earlier cluster is given a grant. Raises RPCError while that one has a leader."""
+    @property
+    def has_followers(self) -> bool:
+        """Whether any machine depends on this server."""
+        return self._awaited.has_followers
+
+    def leader_spans(self) -> tuple[Span, ...]:
+        """Return when this server had a leader."""
+        return self._record.spans
+
+    async def refuse_if_alive(self) -> None:
+        """See `EarlierCluster`."""
         if rival := await self._earlier_leader():
             raise RPCError(f"this server was restored, but the earlier cluster still has a leader at {rival}")
-        self._has_followers = True
 
-    async def call(self) -> None:
-        """The restored server's work: make itself known by gossip, until all have returned or the time is over."""
-        env, path = self._env, f"{self._data_dir}/{RESTORE_FILE}"
-        try:
-            awaited = stored = decode(Awaited, parse(await env.blocking(lambda: env.files.read(path))))
-        except FileNotFoundError:  # nobody is awaited any more
-            return
-        except (OSError, ValueError, DecodeError) as error:
-            self._log.warn("cannot read which machines to call: give them -retry-join", file=path, error=str(error))
-            return
-        named_at, rounds = env.clock.monotonic() + NAMED_AFTER_S, 0
-        while awaited.names and self._identity_store.now < awaited.until:
+    async def admit(self) -> None:
+        """See `EarlierCluster`. Machines of 0.3.0 apply no rules of their own, so this check is all that they get."""
+        if not takeover.is_authorized(self._own.trust.takeover):
+            raise RPCError("this server was restored, and takes over no machine before `cluster takeover`")
+        if self._own.identity.is_recovering:
+            raise RPCError("this server is recovering and has no leader yet; survivors of 0.3.0 must be upgraded")
+        await self.refuse_if_alive()
+        self._awaited = replace(self._awaited, has_followers=True)
+        await self._store()
+
+    def note_objection(self, name: str) -> None:
+        """See `EarlierCluster`."""
+        self._contested(f"as {name} reports")
+
+    async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
+        """Call the machines until all have returned or the time is over. `hosts` lists them after a recovery."""
+        clock = self._env.clock.monotonic
+        named_at, rounds = clock() + NAMED_AFTER_S, 0
+        while self._own.now < self._awaited.until and not self._is_complete():
+            self._update(hosts)
             if rival := await self._earlier_leader():
-                self._contested(rival, has_followers=awaited.has_followers or self._has_followers)
+                self._contested(f"at {rival}")
             else:
-                for at in range(0, len(awaited.hosts), CALLS_AT_ONCE):
-                    await all_of([self._contact(host) for host in awaited.hosts[at : at + CALLS_AT_ONCE]])
-            await sleep(backoff_s(rounds, CALL_S, CALL_S_MAX))
-            awaited, rounds = self._still(awaited), rounds + 1
-            if awaited != stored:
-                with suppress(OSError):  # the next round tries again
-                    await self._store(path, awaited)
-                    stored = awaited
-            if awaited.names and named_at < env.clock.monotonic():
-                named_at = float("inf")
-                self._log.warn(
-                    "machines have not returned since the restore: give them -retry-join with this server's address; "
-                    "if they are lost, or the CA was replaced after the backup, run `cluster remove` and enroll anew",
-                    nodes=" ".join(awaited.names),
+                await self._call_all(merges=rounds >= KNOCKING_ROUNDS)
+            await self._store()
+            await self._pause(backoff_s(rounds, CALL_S, CALL_S_MAX))
+            rounds += 1
+            if named_at < clock():
+                named_at = math.inf
+                self._name_absent()
+        with suppress(OSError):  # it is gone already, or the next start tries again
+            await self._env.blocking(lambda: self._env.files.remove(self._path))
+
+    def _is_complete(self) -> bool:
+        awaited = self._awaited
+        return awaited.has_followers and not awaited.names and not awaited.is_unlisted
+
+    async def _pause(self, seconds: float) -> None:
+        """Sleep, but not beyond a change of the terms."""
+        own, terms = self._own, self._own.trust.takeover
+        await own.changed.until(lambda: own.trust.takeover != terms, self._env.clock.monotonic() + seconds)
+
+    def _returned(self) -> list[Member]:
+        """Return the other members that have stored this cluster's trust."""
+        first, own_name = self._own.trust.restored, self._options.node_name
+        last = first + takeover.GENERATIONS_SKIPPED // 2
+        return [each for each in self._lan.members() if first <= generation_of(each) < last and each.name != own_name]
+
+    def _update(self, hosts: Callable[[], Mapping[str, str]]) -> None:
+        awaited = self._awaited
+        left = dict(zip(awaited.names, awaited.hosts, strict=False))
+        if awaited.is_unlisted and (listed := hosts()):
+            left, awaited = dict(listed), replace(awaited, is_unlisted=False)
+        returned = self._returned()
+        for name in (self._options.node_name, *(each.name for each in returned)):
+            left.pop(name.lower(), None)
+        has_followers = awaited.has_followers or bool(returned)
+        self._awaited = replace(awaited, names=tuple(left), hosts=tuple(left.values()), has_followers=has_followers)
+
+    async def _store(self) -> None:
+        async with self._storing:
+            if (awaited := self._awaited) == self._stored:
+                return
+            try:
+                await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(awaited)))
+            except OSError as error:
+                self._throttled.say(
+                    self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=reason_of(error)
                 )
-        with suppress(OSError):
-            await env.blocking(lambda: env.files.remove(path))
+            else:
+                self._stored = awaited
 
-    async def _store(self, path: str, awaited: Awaited) -> None:
-        await self._env.blocking(lambda: self._env.files.write_atomic(path, gojson.encode(awaited)))
+    def _name_absent(self) -> None:
+        if not self._awaited.names:
+            return
+        if not takeover.is_authorized(self._own.trust.takeover):
+            self._log.warn(takeover.UNCONFIRMED)
+            return
+        self._log.warn(
+            "machines have not returned since the restore: their logs say why. If they are lost, or the CA was "
+            "replaced after the backup, run `cluster remove` for them",
+            nodes=" ".join(self._awaited.names),
+        )
 
-    def _still(self, awaited: Awaited) -> Awaited:
-        restored = self._identity_store.trust.restored
-        back = {each.name.lower() for each in self._lan.members() if generation_of(each) >= restored}
-        left = {name: host for name, host in zip(awaited.names, awaited.hosts, strict=False) if name not in back}
-        has_followers = awaited.has_followers or self._has_followers or len(back) > 1
-        return replace(awaited, names=tuple(left), hosts=tuple(left.values()), has_followers=has_followers)
-
-    def _contested(self, rival: str, *, has_followers: bool) -> None:
-        cause = f"the cluster that this server has restored still has a leader, at {rival}"
-        if has_followers:
-            cure = "stop its servers and start them one at a time, so that they join this one, or stop this one"
-            self._log.error(f"{cause}, and some machines have left it: {cure}")
+    def _contested(self, source: str) -> None:
+        """Stop for good, unless machines depend on this server already."""
+        cause = f"the cluster that this server has restored still has a leader, or has had one since, {source}"
+        if self.has_followers or self._returned():
+            fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
+            self._throttled.say(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:
-            self._fatal(ConsulError(f"{cause}: enroll this machine there, with an empty data directory"))
+            fix = "empty the data directory, then enroll this machine there, or rehearse with -trial"
+            self._fatal(Removed(f"{cause}, so this server stays stopped: {fix}"))
 
-    async def _contact(self, host: str) -> None:
-        with suppress(NetError):  # it is off, or has a later gossip key
-            await self._lan.contact(host, is_news=True)
+    async def _call_all(self, *, merges: bool) -> None:
+        taken = {each.address for each in self._returned() if each.status is MemberStatus.ALIVE}
+        hosts = [each for each in self._awaited.hosts if each not in taken and each != self._options.resolved.advertise]
+        merges = merges and takeover.is_authorized(self._own.trust.takeover)
+        for at in range(0, len(hosts), CALLS_AT_ONCE):
+            await all_of([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
+
+    async def _call(self, host: str, merges: bool) -> None:
+        """Make a machine greet this server. Machines of 0.3.0 do that only for a member of their gossip pool."""
+        with suppress(NetError, OSError):  # it is off or unreachable, or has another gossip key
+            await self._knock(host)
+            if merges:
+                await self._lan.contact(host, is_news=True)
+
+    async def _knock(self, host: str) -> None:
+        """Open a gossip stream with a key that nobody has. The machine notes the caller's address, and greets it.
+
+        This needs no shared key, so it also reaches machines that missed a rotation or had one after the backup.
+        """
+        env, bind = self._env, self._options.resolved.bind
+        keyring = Keyring((env.token_bytes(SECRET_BYTES),))
+        seal = GossipSeal(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
+        local_host = None if bind in WILDCARDS else bind
+        async with timeout(KNOCK_S_MAX):
+            reader, writer = await open_stream(env.net, host, self._lan.local_address[1], local_host=local_host)
+            try:
+                writer.write(seal.stream(b"\0", opens=True, compress=False))
+                await reader.read(1)
+            finally:
+                writer.transport.abort()
 
     async def _earlier_leader(self) -> str:
-        """A server from before the restore that has a leader; empty if none is seen."""
-        own, now = self._identity_store, self._env.clock.monotonic
+        """Return a server from before the restore that has a leader, or "" if none responds."""
+        own, now = self._own, self._env.clock.monotonic
         async with self._looking:
             if now() >= self._reused_until:
-                trust = own.trust
-                found = await greetings(
-                    self._exchange, self._seeds, authorities_in(trust.succession), own.identity.servers
-                )
-                rivals = (
-                    server
-                    for server, each in found.items()
-                    if each.has_leader and each.begins == trust.begins and each.restored < trust.restored
-                )
+                authorities = authorities_in(own.trust.succession)
+                count = await self._census.take(authorities, own.identity.servers, with_seeds=True)
+                rivals = (server for server, each in count.greeted.items() if self._is_rival(each))
                 self._rival, self._reused_until = next(rivals, ""), now() + LOOK_REUSED_S
             return self._rival
+
+    def _is_rival(self, server: Greeted) -> bool:
+        """Whether a server has a leader in another branch of this cluster, and was not removed in this one."""
+        trust, greeting = self._own.trust, server.greeting
+        if not greeting.has_leader or greeting.begins != trust.begins:
+            return False
+        if trust.takeover.confirmed and server.fingerprint in trust.removed:
+            return False
+        if not trust.takeover.authority:  # restored by 0.3.0
+            return greeting.restored < trust.restored
+        return trust.takeover.authority not in authorities_in(greeting.succession)

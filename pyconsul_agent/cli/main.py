@@ -96,6 +96,7 @@ COMMANDS: dict[str, Entry] = {
     "cluster rotate backup": Entry("Replaces the key of the backups", "cluster_backup_key:ROTATE_BACKUP"),
     "cluster rotate ca": Entry("Replaces the agents' certificate authority", "cluster:ROTATE_CA"),
     "cluster rotate gossip": Entry("Replaces the gossip key", "cluster:ROTATE_GOSSIP"),
+    "cluster takeover": Entry("Lets a restored cluster take over the surviving machines", "cluster_takeover:TAKEOVER"),
     "cluster token": Entry("Makes, lists and revokes join tokens", "cluster:TOKEN"),
     "config": Entry("Interact with central configurations", group_usage=_SUB, help="Central configuration entries."),
     "config delete": Entry("Deletes a central configuration entry", "config_entries:DELETE"),

@@ -11,7 +11,7 @@ from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import ConfigError, DecodeError, reason_of
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.enrollment import NewerFormat, decode_identity, terms_file
 from pyconsul_agent.wire.join_token import parse_join_token
 
 CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
@@ -46,11 +46,16 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
     """`enrollment.json`, if there is one. Raises ConfigError."""
     path = f"{data_dir}/{IDENTITY_FILE}"
     try:
-        identity = decode(Identity, parse(files.read(path, bytes_max=IDENTITY_BYTES_MAX)))
+        data = files.read(path, bytes_max=IDENTITY_BYTES_MAX)
+        identity = decode_identity(data)
+        if files.exists(terms := f"{data_dir}/{terms_file(identity.grant.trust.restored)}"):
+            identity = decode_identity(data, files.read(terms, bytes_max=IDENTITY_BYTES_MAX))
     except FileNotFoundError:
         return None
     except OSError as error:
         raise ConfigError(f"cannot read {reason_of(error)}") from None
+    except NewerFormat as error:
+        raise ConfigError(f"cannot read {path}: {error.reason}") from None
     except (ValueError, DecodeError):  # the reason could quote a secret
         identity = Identity()
     trust = identity.grant.trust
@@ -68,6 +73,7 @@ def enrolled(
     token: str | None,
     token_file: str | None,
     restore: str | None,
+    trial: bool = False,
 ) -> Enrolled:
     """What the data directory says, and at the first start the flags and the environment. Raises ConfigError."""
     if not data_dir:
@@ -80,7 +86,9 @@ def enrolled(
                 f"-restore: {data_dir} is that of an enrolled server: use an empty data directory, or "
                 "`snapshot restore` to replace the data of a running cluster"
             )
-        return Enrolled(role=identity.grant.role)
+        if trial and not identity.is_trial:
+            raise ConfigError(f"-trial: {data_dir} is that of an enrolled machine: use an empty data directory")
+        return Enrolled(role=identity.grant.role, is_trial=identity.is_trial)
     is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
     if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
         flag = "-init" if init else "-join-token"
@@ -89,7 +97,7 @@ def enrolled(
     if init:
         if text is not None:
             raise ConfigError("-init founds a cluster and a join token joins one: give only one of them")
-        return Enrolled(role=SERVER, restore=restore or "")
+        return Enrolled(role=SERVER, restore=restore or "", is_trial=trial)
     try:
         return Enrolled(role=parse_join_token(text or "").role, join_token=text or "")
     except DecodeError as error:

@@ -366,6 +366,7 @@ class Enrolled(Record, kw_only=True):
     init_file: str = ""
     restore: str = ""
     backup_key_file: str = ""
+    is_trial: bool = False
 
 
 class UnixSockets(Record, kw_only=True):

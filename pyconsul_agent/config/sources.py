@@ -81,6 +81,7 @@ class Sources(Record):
     init_file: str | None = None
     restore: str | None = None
     backup_key_file: str | None = None
+    trial: bool = False
     join_token: str | None = field(default=None, repr=False)
     join_token_file: str | None = None
 
@@ -125,6 +126,8 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
     ):
         if path is not None and not (is_given and path):
             raise ConfigError(f"{flag} needs the name of a file, and {needed}")
+    if sources.trial and not (sources.restore or files.exists(f"{data_dir}/{IDENTITY_FILE}")):
+        raise ConfigError("-trial needs -init and -restore")
     if sources.init or sources.join_token is not None or sources.join_token_file is not None:
         return True
     if sources.environ.get(JOIN_TOKEN_VARIABLE) or sources.environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE"):
@@ -135,15 +138,17 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
 def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files) -> Options:
     """The options once more, on the defaults of the machine's role."""
     from pyconsul_agent.config.enrolled import defaults, enrolled, refuse_conflicts
+    from pyconsul_agent.config.trial import confined
 
     found = enrolled(
         plain.data_dir, files, sources.environ,
         init=sources.init, token=sources.join_token, token_file=sources.join_token_file, restore=sources.restore,
+        trial=sources.trial,
     )  # fmt: skip
     options = build(merge([defaults(found.role), *parts]), warnings=plain.warnings, dev_mode=plain.dev_mode)
     refuse_conflicts(options, found.role)
     found = replace(found, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
-    return replace(options, enrolled=found)
+    return replace(confined(options) if found.is_trial else options, enrolled=found)
 
 
 def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:

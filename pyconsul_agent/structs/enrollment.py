@@ -29,6 +29,10 @@ NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
 """The gossip tag with the generation of the trust that a machine has stored."""
+PROOF_TAG = "proof"
+"""The gossip tag of a machine whose release signs a server's nonce. It is set together with GENERATION_TAG."""
+FORMAT = 1
+"""The newest format of `enrollment.json` and of the trust that this release reads: see `wire.enrollment`."""
 
 
 class Authority(GoStruct):
@@ -38,9 +42,29 @@ class Authority(GoStruct):
     key: str = wire("Key", default="", secret=True)
 
 
+class Takeover(GoStruct):
+    """The terms on which a restored or recovered cluster takes over the machines of the earlier one."""
+
+    authority: str = wire("Authority", default="")
+    """The fingerprint of the CA with which it began."""
+    recovery: str = wire("Recovery", default="")
+    """After `operator recover`, a digest of the servers that went on. Empty after `-restore`."""
+    began: int = wire("Began", default=0)
+    """The time of the restore, or of the last `cluster takeover`. A machine that has had a leader since then stays."""
+    found_down: bool = wire("FoundDown", default=False)
+    """Whether the earlier servers' hosts reported that no quorum was running. A timeout does not count."""
+    confirmed: int = wire("Confirmed", default=0)
+    """When the operator last declared earlier servers lost, by `cluster takeover` or by removing one."""
+    earlier_servers: tuple[str, ...] = wire("EarlierServers", default=())
+    """The fingerprints of the earlier servers that have not been removed."""
+    barred: tuple[str, ...] = wire("Barred", default=())
+    """Names that the cluster did not know when they were removed, in lower case."""
+
+
 class Trust(GoStruct):
     """What the machines of a cluster share. Each change has the next `generation`."""
 
+    format: int = wire("Format", default=FORMAT)
     cluster: str = wire("Cluster", default="")
     """The fingerprint of its founder."""
     generation: int = wire("Generation", default=0)
@@ -65,7 +89,8 @@ class Trust(GoStruct):
     removal: str = wire("Removal", default="")
     """SERVER or CLIENT while the rotation is that of a removal."""
     restored: int = wire("Restored", default=0)
-    """The generation with which `-init -restore` last began the cluster anew."""
+    """The generation with which `-init -restore` or `operator recover` last began the cluster anew."""
+    takeover: Takeover = wire("Takeover", default=Takeover())
 
 
 class Machine(GoStruct):
@@ -78,6 +103,8 @@ class Machine(GoStruct):
     ends: int = wire("Ends", default=0, json_omit=True)
     holds: str = wire("Holds", default="", json_omit=True)
     """Only of credentials: when their files end, and a digest of the cluster's secrets in them."""
+    signs_nonce: bool = wire("SignsNonce", default=False, json_omit=True)
+    """Whether it has signed a server's nonce. From then on, a request without one may be a replay."""
 
 
 class StoredJoinToken(GoStruct):
@@ -105,6 +132,7 @@ class Grant(GoStruct):
 class Identity(GoStruct):
     """`enrollment.json`. `founding`: this server has made the trust, and has not seen it in the state yet."""
 
+    format: int = wire("Format", default=FORMAT)
     name: str = wire("Name", default="")
     grant: Grant = wire("Grant", default=Grant())
     servers: tuple[str, ...] = wire("Servers", default=())
@@ -114,6 +142,16 @@ class Identity(GoStruct):
     """Those of `cluster prepare`, which a founder writes to the state."""
     restored_from: str = wire("RestoredFrom", default="")
     """The archive of `-restore`."""
+    is_trial: bool = wire("Trial", default=False, json_omit=True)
+    is_recovering: bool = wire("Recovering", default=False, json_omit=True)
+    """Whether the survivors of `operator recover` have yet to agree on a trust and store it in the state."""
+
+
+class Span(GoStruct):
+    """A period in which a machine had a leader, in milliseconds since 1970 by its own clock."""
+
+    first_ms: int = wire("First", default=0)
+    last_ms: int = wire("Last", default=0)
 
 
 # --- calls without a certificate ------------------------------------------------------------------------------------
@@ -128,6 +166,12 @@ class Greeting(GoStruct):
     """That of its trust, which tells two clusters of one `init.secret` apart."""
     restored: int = wire("Restored", default=0)
     has_leader: bool = wire("Leader", default=False)
+    nonce: str = wire("Nonce", default="")
+    """Valid for one request on this connection. Servers of 0.3.0 send none of the fields from here on."""
+    takeover: Takeover = wire("Takeover", default=Takeover())
+    has_followers: bool = wire("Followers", default=False)
+    """Whether any machine has joined this cluster since its restore."""
+    leader_spans: tuple[Span, ...] = wire("LeaderSpans", default=())
 
 
 class GrantRequest(GoStruct):
@@ -139,6 +183,10 @@ class GrantRequest(GoStruct):
     agent_token: str = wire("AgentToken", default="", secret=True)
     generation: int = wire("Generation", default=0)
     wait_ms: int = wire("Wait", default=0)
+    objects: bool = wire("Objects", default=False)
+    """Instead of asking for a grant, reports to a restored server that the earlier cluster is alive."""
+    recovery: str = wire("Recovery", default="")
+    """Set by a survivor of `operator recover` that asks another one: see `Takeover.recovery`."""
 
 
 class GrantReply(GoStruct):
@@ -163,6 +211,7 @@ class AdmitRequest(WriteRequest):
     agent_token: str = wire("AgentToken", default="", secret=True)
     fingerprint: str = wire("Fingerprint", default="")
     secret: bytes = wire("Secret", default=b"", secret=True)
+    signs_nonce: bool = wire("SignsNonce", default=False)
 
 
 class OperatorRequest(WriteRequest):
@@ -233,6 +282,7 @@ class Progress(GoStruct):
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)
 REMOVE = Method("Enrollment.Remove", OperatorRequest, Progress, write=True)
 ROTATE = Method("Enrollment.Rotate", OperatorRequest, Progress, write=True)
+TAKE_OVER = Method("Enrollment.TakeOver", OperatorRequest, Progress, write=True)
 ISSUE = Method("Enrollment.Issue", OperatorRequest, Credentials, write=True)
 ADMIT = Method("Enrollment.Admit", AdmitRequest, GrantReply, write=True)
 TOKEN_CREATE = Method("Enrollment.TokenCreate", OperatorRequest, JoinTokenInfo, write=True)

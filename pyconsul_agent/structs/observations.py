@@ -137,6 +137,7 @@ class Observations(Record, kw_only=True):
     """Free and total bytes of the data directory."""
     unused_raft: str = ""
     """A server's folder in a client's data directory."""
+    is_trial: bool = False
     set_aside: tuple[str, ...] = ()
     """The folders with a server's data from before a restore."""
     backups: BackupStatus = field(default_factory=BackupStatus)

@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from pyconsul_agent.app.restore import SETTLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys
 from tests.sim.backup_support import backups, findings
@@ -167,7 +168,7 @@ def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try(
             assert "no space left" in await site.refusal(node)
         for step in range(20):
             node.start()
-            await asyncio.sleep(0.001 * 1.4**step)
+            await asyncio.sleep(SETTLE_S + 0.001 * 1.4**step)
             node.kill(power_loss=True)
         node.start()
         await site.serving(node)

@@ -110,6 +110,7 @@ FLAGS = (
     Flag("join-token-file", "string", "File that holds the join token. Also from PYCONSUL_JOIN_TOKEN_FILE."),
     Flag("restore", "string", "With -init: begin with this backup, as the new first server of its cluster."),
     Flag("backup-key-file", "string", "The backup.key that opens the backup of -restore."),
+    Flag("trial", "bool", "With -restore: rehearse on loopback, and contact no machine. Later starts stay trials."),
     Flag("dc", "string", "", hidden=True, store="datacenter"),
     Flag("atlas-join", "bool", "", hidden=True),
     *(Flag(name, "string", "", hidden=True) for name in GONE),
@@ -150,6 +151,7 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
         init_file=str(given["init-file"]) if "init-file" in given else None,
         restore=str(given["restore"]) if "restore" in given else None,
         backup_key_file=str(given["backup-key-file"]) if "backup-key-file" in given else None,
+        trial=given.get("trial") is True,
         join_token=str(given["join-token"]) if "join-token" in given else None,
         join_token_file=str(given["join-token-file"]) if "join-token-file" in given else None,
     )

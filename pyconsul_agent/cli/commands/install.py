@@ -41,7 +41,7 @@ HANDED = Path("/run/pyconsul-install")
 HIDDEN = ("/root", "/home", "/run/user")
 """What the unit's `ProtectHome` hides."""
 FIRST_FILES = ("init-file", "restore", "backup-key-file")
-FIRST_FLAGS = ("init", "join-token", "join-token-file", *FIRST_FILES)
+FIRST_FLAGS = ("init", "trial", "join-token", "join-token-file", *FIRST_FILES)
 PATH_FLAGS = ("log-file", "pid-file", "ui-dir")
 QUIET_S = 8.0
 """After so long the command says what it is waiting for."""
@@ -192,6 +192,8 @@ def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
     _share(HANDED)
     if given.get("init"):
         yield "-init"
+    if given.get("trial"):
+        yield "-trial"
     if join_token:
         (HANDED / "join-token").write_text(join_token)
         _share(HANDED / "join-token")

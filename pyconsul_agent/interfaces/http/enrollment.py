@@ -35,6 +35,7 @@ class EnrollmentEndpoints:
             Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
             Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
             Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
+            Route(f"{PREFIX}takeover", (("POST", self.take_over),), access),
             Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
         ]
 
@@ -68,6 +69,10 @@ class EnrollmentEndpoints:
     async def rotate(self, request: Request) -> Response:
         """On an enrolled agent: begin the rotation of `Subject`, which is `ca` or `gossip`."""
         return await self._answer(request, enrollment.ROTATE, _body(request))
+
+    async def take_over(self, request: Request) -> Response:
+        """On an enrolled agent, after a restore or a recovery: declare the earlier servers lost."""
+        return await self._answer(request, enrollment.TAKE_OVER, OperatorRequest())
 
     async def tokens(self, request: Request) -> Response:
         """On an enrolled agent: the join tokens that have not expired, without their secrets."""

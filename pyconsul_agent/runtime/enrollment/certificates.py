@@ -103,8 +103,18 @@ def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collecti
     return _is_signed(x509.load_der_x509_certificate(der), vouched)
 
 
+def authorities_in(succession: Sequence[str]) -> list[str]:
+    """Return the fingerprints of a succession's CAs."""
+    return [fingerprint_of(Authority(certificate=each)) for each in succession]
+
+
+def audience(server: str, nonce: str) -> str:
+    """Return what a machine signs: the fingerprint of the server's TLS key, and the connection's nonce if any."""
+    return f"{server}/{nonce}" if nonce else server
+
+
 def request_for(key: issuing.Key, server: str) -> str:
-    """A request that proves the key to the server with this fingerprint, and to no other."""
+    """Return a request that proves the key to this `audience`, and to no other."""
     return issuing.signing_request(key, AUDIENCE + server)
 
 
@@ -114,7 +124,7 @@ def proven_key(request: str, server: str) -> PublicKey:
         found = x509.load_pem_x509_csr(issuing.pem_bytes(request))
         names = issuing.extension(found, x509.SubjectAlternativeName)
         if not names or names.get_values_for_type(x509.UniformResourceIdentifier) != [AUDIENCE + server]:
-            problem = "is for another server"
+            problem = "is for another server or connection"
         elif not found.is_signature_valid:
             problem = "is not signed by its key"
         else:

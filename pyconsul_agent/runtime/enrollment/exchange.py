@@ -14,11 +14,12 @@ from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, UnknownMethod
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantReply, GrantRequest, Greeting
+from pyconsul_agent.structs.enrollment import FORMAT, GRANT, GREET, GrantReply, GrantRequest, Greeting
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.wire import msgpack, netrpc
+from pyconsul_agent.wire.enrollment import NewerFormat
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
 
 RequestT = TypeVar("RequestT")
@@ -35,6 +36,21 @@ REPLY_BYTES_MAX = 1024 * 1024
 
 class Unfit(ConsulError):
     """A server with which this machine cannot enroll, however often it asks. Nothing secret was sent."""
+
+
+class Foreign(Unfit):
+    """A server of another cluster."""
+
+
+class Greeted(Record):
+    """A server's greeting, with what the connection has proven about that server."""
+
+    greeting: Greeting
+    fingerprint: str
+    is_vouched: bool
+    """Whether a known CA vouches for it. Otherwise only its key is known."""
+    ahead_ms: int
+    """How far this machine's clock is ahead of the server's. The server rounds down to seconds."""
 
 
 class Exchange:
@@ -60,38 +76,48 @@ class Exchange:
         authorities: Collection[str],
         wrong_clock: Callable[[str], object],
         accepts: Callable[[str], bool] = lambda server: True,
+        pinned: Collection[str] = (),
+        restored: int = 0,
     ) -> GrantReply:
-        """The reply of a server that one of these `authorities` vouches for. Raises Unfit or another ConsulError.
+        """Send the request to a server that these `authorities` vouch for, or whose key is `pinned`.
 
-        `wrong_clock` hears of one before the request is sent, and may raise. `accepts` judges the server's fingerprint.
+        `wrong_clock` is called before the request is sent, and may raise. `accepts` checks the server's fingerprint.
+        A server that was restored after the request's generation is asked only if `restored` names that restore.
+        Raises Unfit or another ConsulError.
         """
-        async with self._greeted(host, port, authorities) as (streams, greeting, server):
-            if not accepts(server):
+        async with self._greeted(host, port, authorities, pinned) as (streams, greeted):
+            greeting = greeted.greeting
+            if not accepts(greeted.fingerprint):
                 raise Unfit("it has been removed from the cluster")
-            if abs(ahead_s := self._clock.wall_ns() // 10**9 - greeting.now) > CLOCKS_APART_S_MAX:
+            if 0 < request.generation < greeting.restored != restored:
+                raise Unfit("it was restored or recovered, and this machine has not joined it")
+            if abs(ahead_s := greeted.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
                 side = "ahead of" if ahead_s > 0 else "behind"
                 wrong_clock(f"the clock of this machine is {abs(ahead_s)} s {side} the server's: set the wrong one")
+            proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
-                signed = replace(request, csr=certificates.request_for(self._key, server))
-                return await _call(*streams, GRANT, signed)
+                reply = await _call(*streams, GRANT, replace(request, csr=proof))
+        if reply.grant is not None and reply.grant.trust.format > FORMAT:
+            raise Unfit(NewerFormat("its cluster's trust", reply.grant.trust.format).reason)
+        return reply
 
-    async def greet(self, host: str, port: int, authorities: Collection[str]) -> Greeting:
-        """The greeting alone, of a server that one of these `authorities` vouches for. Raises as `ask`."""
-        async with self._greeted(host, port, authorities) as (_, greeting, _):
-            return greeting
+    async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:
+        """Return a server's greeting, and send nothing else. Checks the server and raises as `ask` does."""
+        async with self._greeted(host, port, authorities, pinned) as (_, greeted):
+            return greeted
 
     @asynccontextmanager
     async def _greeted(
-        self, host: str, port: int, authorities: Collection[str]
-    ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], Greeting, str]]:
-        """A connection to a proven server, with its greeting and its fingerprint. I/O errors become NetError."""
+        self, host: str, port: int, authorities: Collection[str], pinned: Collection[str]
+    ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], Greeted]]:
+        """Open a connection to a proven server, and read its greeting. I/O errors become NetError."""
         reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
         try:
             async with timeout(GREETING_TIMEOUT_S):
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
                 reader, writer = await secure((reader, writer), self._context, server_name=self._server_name)
                 greeting = await _call(reader, writer, GREET, Empty())
-            yield (reader, writer), greeting, self._proven(writer, greeting.succession, authorities)
+            yield (reader, writer), self._proven(writer, greeting, authorities, pinned)
         except TimeoutError:
             raise NetError("i/o timeout") from None
         except OSError as error:
@@ -99,20 +125,23 @@ class Exchange:
         finally:
             writer.transport.abort()
 
-    def _proven(self, writer: asyncio.StreamWriter, succession: tuple[str, ...], known: Collection[str]) -> str:
-        """The fingerprint of the server's key. Raises Unfit."""
+    def _proven(
+        self, writer: asyncio.StreamWriter, greeting: Greeting, known: Collection[str], pinned: Collection[str]
+    ) -> Greeted:
+        """Check the certificate of the connection's server. Raises Unfit."""
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
             server, names = certificates.read_peer(der)
-            is_trusted = certificates.is_signed_by_known_ca(der, succession, known)
+            is_vouched = certificates.is_signed_by_known_ca(der, greeting.succession, known)
         except ValueError as error:
             raise Unfit(str(error)) from None
+        is_trusted = is_vouched or server in pinned
         if not is_trusted:
-            raise Unfit("it is of another cluster: check -retry-join, and where the join token was made")
+            raise Foreign("it is of another cluster: check -retry-join, and where the join token was made")
         if self._server_name not in names:
             shown = names[0] if names else "no name"
             raise Unfit(f"its certificate is for {shown}, not {self._server_name}: check -datacenter and -domain")
-        return server
+        return Greeted(greeting, server, is_vouched, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
 
 
 async def _call(

@@ -89,6 +89,7 @@ def _lasting(authority: Authority, now: int, until: int) -> Authority:
 def _for_clients(trust: Trust) -> Trust:
     """Field by field, so that a new one is not handed out by oversight."""
     return Trust(
+        format=trust.format,
         generation=trust.generation,
         datacenter=trust.datacenter,
         domain=trust.domain,

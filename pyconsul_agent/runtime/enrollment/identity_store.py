@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import posixpath
 from collections.abc import Callable
 
 from pyconsul_agent.env import issuing
@@ -11,8 +12,8 @@ from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import ConfigError, reason_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.structs.enrollment import SERVER, Grant, Identity, Trust
-from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.structs.enrollment import SERVER, Grant, GrantRequest, Identity, Trust
+from pyconsul_agent.wire.enrollment import encode_identity, terms_file
 
 KEY_FILE = "enrollment.key"
 ADMIN_FILE = "admin.token"
@@ -33,7 +34,10 @@ def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
     """Whole or not at all, and durable at the return. Raises OSError."""
-    files.write_atomic(path, gojson.encode(identity, pretty=True))
+    data, terms = encode_identity(identity)
+    if terms:  # first, since the identity is the commit point
+        files.write_atomic(posixpath.join(posixpath.dirname(path), terms_file(identity.grant.trust.restored)), terms)
+    files.write_atomic(path, data)
 
 
 class IdentityStore:
@@ -78,6 +82,11 @@ class IdentityStore:
         if left_s - grant.lifetime_s > min(grant.lifetime_s, certificates.BACKDATED_S):
             return 0.0
         return max(0.0, left_s - grant.lifetime_s / 2)
+
+    def request(self) -> GrantRequest:
+        """Return this machine's request for a grant."""
+        proof = grants.proof_of(self.identity.grant, self.fingerprint)
+        return GrantRequest(name=self.identity.name, agent_token=proof, generation=self.trust.generation)
 
     def take(self, grant: Grant) -> None:
         """Use a grant from now on, unless it is of an earlier generation."""

@@ -16,13 +16,12 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
-from pyconsul_agent.runtime.enrollment.grants import proof_of
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
-from pyconsul_agent.structs.enrollment import GENERATION_TAG, Grant, GrantReply, GrantRequest
+from pyconsul_agent.structs.enrollment import GENERATION_TAG, PROOF_TAG, Grant, GrantReply
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
@@ -154,12 +153,7 @@ class Renewal:
         async with aclosing(self._addresses()) as addresses:
             async for host, port in addresses:
                 trust, failed = identity_store.trust, partial(self._failed, endpoint(host, port))
-                request = GrantRequest(
-                    name=identity_store.identity.name,
-                    agent_token=proof_of(identity_store.identity.grant, identity_store.fingerprint),
-                    generation=trust.generation,
-                    wait_ms=int(wait_s * 1000),
-                )
+                request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
                     reply = await self._exchange.ask(
                         host, port, request,
@@ -206,7 +200,7 @@ class Renewal:
         tags = self._lan.local_member().tags
         if tags.get(GENERATION_TAG) != generation:
             try:
-                await self._lan.set_tags({**tags, GENERATION_TAG: generation})
+                await self._lan.set_tags({**tags, GENERATION_TAG: generation, PROOF_TAG: "nonce"})
             except NetTimeout as error:  # the tag is set, and gossip goes on spreading it
                 self._log.debug("the generation is not spread yet", error=str(error))
 

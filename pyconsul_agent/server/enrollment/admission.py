@@ -78,7 +78,10 @@ class Admission(Family):
             async with self._roll.changing() as trust:
                 if isinstance(judged := self._judged(request), GrantReply):
                     return judged
+                is_new = self._rows.machine(judged.name) is None
                 await self._rows.put(judged)
+                if not is_new:
+                    return GrantReply()
                 if (token := self._rows.join_token(judged.join_token)) is not None and self._is_used_up(token):
                     await self._roll.publish(trust)  # as at a revocation
         self._log.info("machine enrolled", node=judged.name, role=judged.role, join_token=judged.join_token)
@@ -97,6 +100,8 @@ class Admission(Family):
         if holder is not None and holder.ends and holder.fingerprint == request.fingerprint:
             return GrantReply(refusal="this key is of `cluster credentials`: enroll with an empty data directory")
         if holder is not None and (holder.name, holder.fingerprint) == (request.name, request.fingerprint):
+            if request.signs_nonce and not holder.signs_nonce:
+                return replace(holder, signs_nonce=True)
             return GrantReply()
         if not request.secret:
             return self._returning(request, trust, holder)
@@ -106,10 +111,12 @@ class Admission(Family):
             return GrantReply(refusal=f"the join token is unknown or was revoked: {NEW_TOKEN}")
         if refusal := self._refusal(token, request, holder):
             return GrantReply(refusal=refusal)
-        return Machine(name=request.name, role=token.role, fingerprint=request.fingerprint, join_token=token.id)
+        return replace(_row(request, token.role), join_token=token.id)
 
     def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
         """A machine whose row a restore has taken: only servers can have made the token that belongs to its key."""
+        if request.name.lower() in trust.takeover.barred:
+            return REMOVED
         of_server = server_proof(trust, request.fingerprint).encode()
         is_server = compare_digest(of_server, request.agent_token.encode("utf-8", "replace"))
         expected = of_server if is_server else token_secret(trust.seeds[-1], request.fingerprint).encode()
@@ -117,7 +124,7 @@ class Admission(Family):
         if not is_proven or holder or any(each.fingerprint == request.fingerprint for each in self._rows.machines()):
             return GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
         role = SERVER if is_server or request.fingerprint in trust.servers else CLIENT
-        return Machine(name=request.name, role=role, fingerprint=request.fingerprint)
+        return _row(request, role)
 
     def _refusal(self, token: StoredJoinToken, request: AdmitRequest, holder: Machine | None) -> str:
         if token.ends <= self._now():
@@ -179,6 +186,10 @@ class Admission(Family):
             await self._roll.publish(trust)  # a state of an earlier generation loses its join tokens when restored
             await self._rows.delete(row)
         return _shown(row, sum(each.join_token == row.id for each in self._rows.machines()))
+
+
+def _row(request: AdmitRequest, role: str) -> Machine:
+    return Machine(name=request.name, role=role, fingerprint=request.fingerprint, signs_nonce=request.signs_nonce)
 
 
 def _shown(row: StoredJoinToken, uses: int) -> JoinTokenInfo:

@@ -44,7 +44,7 @@ class BackupKeys:
         self._log = core.log.named("backup")
         self._identity_store = identity_store
         self._cluster = identity_store.trust.cluster
-        self._rows = Rows(core.store, core.raft, self._cluster)
+        self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
         self._newest = self._read_record()
         self._parsed_row: tuple[SystemMetadataEntry | None, BackupKey] = None, BackupKey()
         self._derived: tuple[str, BackupKey] = "", BackupKey()

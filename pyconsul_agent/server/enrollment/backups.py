@@ -37,7 +37,7 @@ class Backups:
         self._interval_s = retention.interval_s
         self._log = core.log.named("backup")
         self._now = env.clock.monotonic
-        self._rows = Rows(core.store, core.raft, trust.cluster)
+        self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
         # A new or a restored cluster is another owner, so its state pushes out no backup of the earlier one.
         lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
         owner = f"{identity_store.identity.name}-{lineage}"

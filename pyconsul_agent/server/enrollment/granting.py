@@ -2,37 +2,73 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
 
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
-from pyconsul_agent.env.base import Address, Clock
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import DecodeError, RaftError, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
-from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.runtime.rpc.requests import RPCLimits, RPCService
+from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.admission import REMOVED
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import (
     ADMIT,
     CLIENT,
+    GENERATION_TAG,
     GRANT,
     GREET,
+    PROOF_TAG,
     SERVER,
     AdmitRequest,
     GrantReply,
     GrantRequest,
     Greeting,
+    Machine,
+    Span,
 )
+from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire import msgpack, netrpc
 
 REQUEST_BYTES_MAX = 4096
+NONCE_BYTES = 16
+NONCES_MAX = RPCLimits().connections_max
 REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
 """How often and at what interval a server looks for the row that the leader has written."""
+MARKING_S_MAX = 2.0
 BEHIND = "this server has not caught up with the cluster yet"
+TRIAL = "this server is a trial of a restore, and admits no machine"
+REPLAYABLE = (
+    "this machine has proven its key with a nonce before, so a request without one may be a replay: if it was "
+    "rolled back to 0.3.0, upgrade it again, or remove it and enroll it anew"
+)
+
+
+class EarlierCluster(Protocol):
+    """What a server knows about the cluster from before its restore, and about its own leaders."""
+
+    @property
+    def has_followers(self) -> bool: ...
+
+    def leader_spans(self) -> tuple[Span, ...]: ...
+
+    async def refuse_if_alive(self) -> None:
+        """Raise RPCError if a server of the earlier cluster has a leader."""
+
+    async def admit(self) -> None:
+        """Raise RPCError unless a machine of the earlier cluster may be taken over."""
+
+    def note_objection(self, name: str) -> None:
+        """Act on a machine's report that the earlier cluster is alive."""
 
 
 class GrantService:
@@ -40,64 +76,99 @@ class GrantService:
 
     def __init__(
         self,
+        core: Core,
         identity_store: IdentityStore,
         rows: Rows,
         remote: Remote,
-        clock: Clock,
         others: RPCService,
         *,
         lifetime_s: int,
-        has_leader: Callable[[], bool],
-        before_return: Callable[[], Awaitable[None]],
+        earlier: Callable[[], EarlierCluster],
     ) -> None:
+        self._core = core
         self._identity_store = identity_store
         self._rows = rows
         self._remote = remote
-        self._clock = clock
         self._others = others
         self._lifetime_s = lifetime_s
-        self._has_leader = has_leader
-        self._before_return = before_return
+        self._earlier = earlier
+        self._nonces = BoundedCache[Address, str](NONCES_MAX)
+        """The unused nonce of each connection, by its remote address and port."""
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Answer a call. Raises RPCError."""
-        if method_name == GREET.name:
-            trust = self._identity_store.trust
-            return msgpack.encode(
-                Greeting(
-                    succession=trust.succession,
-                    now=self._identity_store.now,
-                    begins=trust.begins,
-                    restored=trust.restored,
-                    has_leader=self._has_leader(),
-                )
-            )
-        if method_name != GRANT.name:
+        if method_name not in (GREET.name, GRANT.name):
             return await self._others.serve(method_name, body, peer)
+        if self._identity_store.identity.is_trial:
+            raise RPCError(TRIAL)
+        if method_name == GREET.name:
+            return msgpack.encode(self._greeting(peer))
         if len(body) > REQUEST_BYTES_MAX:
             raise RPCError(f"the request is longer than {REQUEST_BYTES_MAX} bytes")
         try:
             request = msgpack.decode(GrantRequest, body)
-            key = certificates.proven_key(request.csr, self._identity_store.fingerprint)
+            key, signs_nonce = self._proven(request.csr, self._nonces.pop(peer, ""))
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from None
         except ValueError as error:
             raise RPCError(str(error)) from None
-        return msgpack.encode(await self._reply(request, key))
+        return msgpack.encode(await self._reply(request, key, signs_nonce))
 
-    async def _reply(self, request: GrantRequest, key: PublicKey) -> GrantReply:
+    def _greeting(self, peer: Address) -> Greeting:
+        trust, earlier = self._identity_store.trust, self._earlier()
+        return Greeting(
+            succession=trust.succession,
+            now=self._identity_store.now,
+            begins=trust.begins,
+            restored=trust.restored,
+            has_leader=bool(self._core.raft.leader_address),
+            nonce=self._nonces.put(peer, self._core.env.token_bytes(NONCE_BYTES).hex()),
+            takeover=replace(trust.takeover, earlier_servers=(), barred=()),
+            has_followers=earlier.has_followers,
+            leader_spans=earlier.leader_spans(),
+        )
+
+    def _proven(self, csr: str, nonce: str) -> tuple[PublicKey, bool]:
+        """Return the key that signed the request, and whether it signed the nonce, which 0.3.0 does not."""
+        server = self._identity_store.fingerprint
+        if nonce:
+            with suppress(ValueError):  # the second check raises the error
+                return certificates.proven_key(csr, certificates.audience(server, nonce)), True
+        return certificates.proven_key(csr, server), False
+
+    async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
             return REMOVED
-        if 0 < request.generation < own.trust.restored:
-            await self._before_return()
+        if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):
+            return GrantReply(refusal=REPLAYABLE)
+        admission = AdmitRequest(
+            name=request.name,
+            fingerprint=fingerprint,
+            secret=request.secret,
+            agent_token=request.agent_token,
+            signs_nonce=signs_nonce,
+        )
         # A first request is the leader's even for a known key: its earlier one may have been cut short.
         if request.secret or not self._role(request.name, fingerprint):
-            admitted = await self._admit(request, fingerprint)
+            admitted = await self._admit(admission)
             if admitted.refusal:
                 return admitted
+        elif signs_nonce:
+            await self._mark(admission)
+        if not self._role(request.name, fingerprint):
+            raise RPCError(BEHIND)
+        if self._is_of_earlier_cluster(request, fingerprint):
+            if request.objects:
+                self._earlier().note_objection(request.name)
+                return GrantReply()
+            await self._earlier().admit()
+        return await self._grant(request, key)
+
+    async def _grant(self, request: GrantRequest, key: PublicKey) -> GrantReply:
+        own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if request.wait_ms > 0:
-            deadline = self._clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
+            deadline = self._core.env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
             await own.changed.until(lambda: own.trust.generation > request.generation, deadline)
         if fingerprint in own.trust.removed:
             return REMOVED
@@ -107,16 +178,46 @@ class GrantService:
             return GrantReply()
         return GrantReply(grant=grants.make_grant(own.trust, role, key, own.now, self._lifetime_s))
 
-    async def _admit(self, request: GrantRequest, fingerprint: str) -> GrantReply:
-        """The leader's answer, once this server knows the machine too."""
-        reply = await self._remote(
-            ADMIT,
-            AdmitRequest(
-                name=request.name, fingerprint=fingerprint, secret=request.secret, agent_token=request.agent_token
-            ),
-        )
+    def _is_of_earlier_cluster(self, request: GrantRequest, fingerprint: str) -> bool:
+        trust = self._identity_store.trust
+        if request.recovery and request.recovery == trust.takeover.recovery and fingerprint in trust.servers:
+            return False
+        return 0 < request.generation < trust.restored
+
+    def _must_sign_nonce(self, name: str, fingerprint: str) -> bool:
+        """Whether this key has signed a nonce before, and is not a client that was rolled back to 0.3.0.
+
+        Gossip shows a rollback. Forging that takes the current gossip key, which is most of a client's grant. A
+        server's grant has the CA's key, so there is no exception for servers. They renew without this exchange.
+        """
+        machine = self._row_of(name, fingerprint)
+        if machine is None or not machine.signs_nonce:
+            return False
+        member = self._core.lan.member(machine.name)
+        if machine.role != CLIENT or member is None or member.status is not MemberStatus.ALIVE:
+            return True
+        return PROOF_TAG in member.tags or GENERATION_TAG not in member.tags
+
+    def _row_of(self, name: str, fingerprint: str) -> Machine | None:
+        """Return the key's row. The name is not signed, and a server gets its grant under any name."""
+        if fingerprint in self._identity_store.trust.servers:
+            return next((each for each in self._rows.machines() if each.fingerprint == fingerprint), None)
+        machine = self._rows.machine(name)
+        return machine if machine is not None and machine.fingerprint == fingerprint else None
+
+    async def _mark(self, admission: AdmitRequest) -> None:
+        """Record that an upgraded machine signs nonces. A renewal needs no leader, so its next request tries again."""
+        machine = self._row_of(admission.name, admission.fingerprint)
+        if machine is not None and not machine.signs_nonce and self._core.raft.leader_address:
+            with suppress(RPCError, RaftError, TimeoutError):
+                async with timeout(MARKING_S_MAX):
+                    await self._remote(ADMIT, admission)
+
+    async def _admit(self, admission: AdmitRequest) -> GrantReply:
+        """Return the leader's response, once this server knows the machine too."""
+        reply = await self._remote(ADMIT, admission)
         for _ in range(REPLICATION_LOOKS):
-            if reply.refusal or self._role(request.name, fingerprint):
+            if reply.refusal or self._role(admission.name, admission.fingerprint):
                 break
             await sleep(REPLICATION_LOOK_S)
         return reply

@@ -5,20 +5,29 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from typing import NoReturn
 
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.server.enrollment.roster import Roster
 from pyconsul_agent.server.enrollment.rows import Row, Rows
 from pyconsul_agent.server.enrollment.stages import secrets_digest
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.structs.enrollment import SERVER, SHUT, Machine, Trust
+from pyconsul_agent.structs.enrollment import FORMAT, NODE_NAME, SERVER, SHUT, Machine, Trust
+from pyconsul_agent.wire.enrollment import NewerFormat
+
+BARRED_MAX = 256
 
 
 class MachineList:
     """Everything here raises RPCError or RaftError when this server does not lead."""
 
-    def __init__(self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, identity_store: IdentityStore) -> None:
+    def __init__(
+        self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, identity_store: IdentityStore, roster: Roster
+    ) -> None:
+        self._roster = roster
         self._rows = rows
         self._tokens = tokens
         self._proposer = proposer
@@ -49,30 +58,68 @@ class MachineList:
         await self._rows.put(following)
         self._published = following
 
+    async def refuse_unknown(self, trust: Trust, name: str) -> NoReturn:
+        """Raise the error for the removal of a name that has no row. Call it within `changing`.
+
+        After `-restore` or `operator recover`, it may be a machine that enrolled too late for this state, and that
+        could still return by its token. So the name is barred first.
+        """
+        terms = trust.takeover
+        if not trust.restored:
+            raise RPCError("no machine of that name is enrolled")
+        if name.lower() not in terms.barred and NODE_NAME.fullmatch(name):
+            barred = (*terms.barred, name.lower())[-BARRED_MAX:]
+            await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
+        raise RPCError(
+            "no machine of that name is enrolled. If the restore has forgotten one, it can no longer return under "
+            "that name; if it was stolen, also remove a server, which replaces every agent's token"
+        )
+
     async def _complete(self) -> None:
         if self.is_complete:
             return
         rows, own = self._rows, self._identity_store
+        if rows.trust().format > FORMAT:
+            raise RPCError(NewerFormat("the cluster's trust", rows.trust().format).reason)
         if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for prepared in own.identity.join_tokens if own.identity.founding else ():
                 await rows.put(prepared)
         newest = max(own.trust, self._published, key=lambda each: each.generation)
+        for machine in self._roster.forgotten(newest):
+            await rows.put(machine)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
             if not own.identity.founding:  # any of them may have been revoked since
                 await self._delete(rows.join_tokens())
-            await self.publish(newest)
+            await self.publish(self._with_removals_of_state(newest))
         await self._delete(self._of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
-            await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint))
+            await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint, signs_nonce=True))
         trust, machines = rows.trust(), rows.machines()
         new = [each.fingerprint for each in machines if each.role == SERVER and each.fingerprint not in trust.servers]
-        if new:
-            await self.publish(replace(trust, servers=(*trust.servers, *new)))
+        following = self._with_losses_confirmed(replace(trust, servers=(*trust.servers, *new)))
+        if following != trust:
+            await self.publish(following)
         else:
             await self._tokens.make_true(trust, machines)
         await self._end_outdated(trust, machines)
         self._completed = rows.version
+        self._roster.update()
+
+    def _with_removals_of_state(self, trust: Trust) -> Trust:
+        """Add the removals that a recovered server had in its log, but not yet in its file."""
+        if not self._identity_store.identity.is_recovering:
+            return trust
+        removed = tuple(dict.fromkeys((*trust.removed, *self._rows.trust().removed)))
+        return replace(trust, removed=removed, servers=tuple(each for each in trust.servers if each not in removed))
+
+    def _with_losses_confirmed(self, trust: Trust) -> Trust:
+        """Count the removal of a server from before the restore as the operator's statement that those are lost."""
+        terms = trust.takeover
+        remaining = tuple(each for each in terms.earlier_servers if each not in trust.removed)
+        if remaining == terms.earlier_servers:
+            return trust
+        return replace(trust, takeover=replace(terms, earlier_servers=remaining, confirmed=self._identity_store.now))
 
     async def _end_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Credentials end when the replacement of a secret in them begins."""

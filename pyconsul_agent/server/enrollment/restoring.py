@@ -10,21 +10,20 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of
 from pyconsul_agent.server.enrollment.rows import MACHINES, TRUST
 from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import SEALED_ID
-from pyconsul_agent.structs.enrollment import Authority, Machine, Trust
+from pyconsul_agent.structs.enrollment import Machine, Trust
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire import backup
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.enrollment import decode_row
 from pyconsul_agent.wire.snapshot import GZIP_MAGIC, ArchiveReader
 
-GENERATIONS_SKIPPED = 1_000_000
-"""More than the lost cluster has had since the backup."""
 FEED_BYTES = 16 * 1024
 
 
@@ -39,8 +38,8 @@ class SavedCluster:
         tables = stream.read(self._state())[0].tables
         if (entry := tables.system_metadata.get(fold(TRUST))) is None:
             raise DecodeError("its cluster was not founded with -init: run `agent -init`, then `snapshot restore`")
-        self.trust = decode(Trust, parse(entry.value.encode()))
-        rows = (decode(Machine, parse(each.value.encode())) for each in tables.system_metadata.scan(fold(MACHINES)))
+        self.trust = decode_row(Trust, entry.value)
+        rows = (decode_row(Machine, each.value) for each in tables.system_metadata.scan(fold(MACHINES)))
         self.machines = {each.name.lower(): each for each in rows}
         self.nodes = {name: node for name in self.machines if (node := tables.nodes.get(fold(name))) is not None}
         """Those of the machines in the catalog; both by names in lower case."""
@@ -57,24 +56,13 @@ class SavedCluster:
         """The fingerprints of the CAs that the cluster has had, the newest last."""
         return authorities_in(self.trust.succession)
 
-    def trust_after(self, name: str, fingerprint: str, now: int) -> Trust:
-        """The trust of the new first server, which takes the place of a server of its name.
-
-        Its CA is new, so no raft message passes between it and the old servers. Machines follow it by the succession.
-        """
-        old, replaced = self.trust, [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
-        signers = (each for each in old.authorities if certificates.fingerprint_of(each) == self.authorities[-1])
-        authority = certificates.make_authority(old.begins, now)
-        succession = (*old.succession, certificates.successor(authority, next(signers, old.authorities[0])))
-        return replace(
-            old,
-            generation=old.generation + GENERATIONS_SKIPPED,
-            restored=old.generation + GENERATIONS_SKIPPED,
-            authorities=(authority,),
-            succession=succession[-certificates.SUCCESSION_MAX :],
-            servers=(*(each for each in old.servers if each not in replaced), fingerprint),
-            removed=(*old.removed, *replaced),
-        )
+    def trust_after(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
+        """Return the trust of the new first server, which takes the place of a server of its name."""
+        old = self.trust
+        replaced = [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
+        servers = (*(each for each in old.servers if each not in replaced), fingerprint)
+        trust = replace(old, servers=servers, removed=(*old.removed, *replaced))
+        return takeover.begin_anew(trust, fingerprint, now, found_down=found_down)
 
     async def put_into(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
         """Make the state that of an empty `storage`, with one voter. Also raises StorageError.
@@ -113,8 +101,3 @@ class SavedCluster:
                 raise DecodeError(backup.DAMAGED) from None
             yield from state
             state.clear()
-
-
-def authorities_in(succession: Sequence[str]) -> list[str]:
-    """The fingerprints of a succession's CAs."""
-    return [certificates.fingerprint_of(Authority(certificate=each)) for each in succession]

@@ -98,7 +98,7 @@ class Rotation(Family):
                 await self._roll.publish(shut)
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
-                raise RPCError("no machine of that name is enrolled")
+                await self._roll.refuse_unknown(trust, request.subject)
         is_thorough = self._rows.trust().removal == SERVER
         revoked = tuple(each for each in good if self._rows.join_token(each) is None)
         return replace(self._progress(with_tokens=is_thorough), knew_backup_key=is_thorough, revoked_tokens=revoked)

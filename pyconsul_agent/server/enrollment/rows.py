@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TypeVar
 
 from pyconsul_agent.server.endpoints.shared import propose
@@ -12,8 +13,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.enrollment import Machine, StoredJoinToken, Trust
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
-from pyconsul_agent.wire.go import gojson
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.enrollment import NewerFormat, decode_row, encode_row
 
 Row = Trust | Machine | StoredJoinToken
 RowT = TypeVar("RowT", bound=Row)
@@ -22,10 +22,10 @@ TRUST, MACHINES, JOIN_TOKENS = (f"pyconsul-enrollment/{name}" for name in ("trus
 
 
 class Rows:
-    """Reads this server's state; writes succeed on the leader."""
+    """Reads this server's state; writes succeed on the leader. `own_trust` returns the trust in this server's file."""
 
-    def __init__(self, store: Store, proposer: Proposer, cluster: str) -> None:
-        self._cluster = cluster
+    def __init__(self, store: Store, proposer: Proposer, own_trust: Callable[[], Trust]) -> None:
+        self._own_trust = own_trust
         self._store = store
         self._proposer = proposer
         self._trust: tuple[SystemMetadataEntry | None, Trust] = None, Trust()
@@ -36,12 +36,27 @@ class Rows:
         return self._store.generation, self._store.index(SYSTEM_METADATA)
 
     def trust(self) -> Trust:
-        """Of generation 0 while the state has none, or after a restore that of another cluster."""
+        """Return the trust in the state. Its generation is 0 if there is none that this server may use.
+
+        `snapshot restore` can bring that of another cluster, or that of a drill, which has this cluster's ID and a
+        higher generation. Of a trust in a newer format, only `format` is read.
+        """
         entry = self._store.tables.system_metadata.get(fold(TRUST))
         if entry is not self._trust[0]:
-            found = Trust() if entry is None else _read(Trust, entry)
-            self._trust = entry, found if found.cluster == self._cluster else Trust()
+            self._trust = entry, Trust() if entry is None else self._usable(entry)
         return self._trust[1]
+
+    def _usable(self, entry: SystemMetadataEntry) -> Trust:
+        try:
+            found, own = _read(Trust, entry), self._own_trust()
+        except NewerFormat as error:
+            return Trust(format=error.found)
+        if found.cluster != own.cluster or found.restored > own.restored:
+            return Trust()
+        forks = {found.takeover.authority, own.takeover.authority} - {""}
+        if found.restored == own.restored and len(forks) > 1:  # two restores of one backup
+            return Trust()
+        return found
 
     def machine(self, name: str) -> Machine | None:
         """By its name, in any case."""
@@ -61,7 +76,7 @@ class Rows:
 
     async def put(self, row: Row) -> None:
         """Raises RPCError."""
-        await self._write("upsert", SystemMetadataEntry(key=_key(row), value=gojson.encode(row).decode()))
+        await self._write("upsert", SystemMetadataEntry(key=_key(row), value=encode_row(row)))
 
     async def delete(self, row: Row) -> None:
         """Raises RPCError."""
@@ -85,4 +100,4 @@ def _key(row: Row) -> str:
 
 
 def _read(form: type[RowT], entry: SystemMetadataEntry) -> RowT:
-    return decode(form, parse(entry.value.encode()))
+    return decode_row(form, entry.value)

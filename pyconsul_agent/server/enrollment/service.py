@@ -17,17 +17,21 @@ from pyconsul_agent.server.directory import ALIVE, servers_of
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeyEndpoints
 from pyconsul_agent.server.enrollment.backups import Backups
+from pyconsul_agent.server.enrollment.confirmation import Confirmation
 from pyconsul_agent.server.enrollment.credentials import Issuer
-from pyconsul_agent.server.enrollment.granting import GrantService
+from pyconsul_agent.server.enrollment.granting import EarlierCluster, GrantService
 from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.roster import Roster
 from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.protocols import Endpoint, Remote
-from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, SERVER, AdmitRequest
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
+from pyconsul_agent.wire.enrollment import NewerFormat
 
 LOOK_S = 0.2
 LOOKS_PER_PRUNING = 25
@@ -38,7 +42,7 @@ CREDENTIALS_WARNED_S = 28 * 86400
 class EnrollmentService:
     """Implements `server.protocols.ServerEnrollment`. `lifetime_s` is that of the certificates that this server signs.
 
-    `before_return` may refuse a machine that comes from before a restore.
+    `earlier` raises RPCError until the agent has started.
     """
 
     def __init__(
@@ -48,7 +52,7 @@ class EnrollmentService:
         is_ready: Callable[[], bool],
         identity_store: IdentityStore,
         lifetime_s: int,
-        before_return: Callable[[], Awaitable[None]],
+        earlier: Callable[[], EarlierCluster],
         backups: Backups,
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
@@ -56,12 +60,13 @@ class EnrollmentService:
         self._remote = remote
         self._identity_store = identity_store
         self._lifetime_s = lifetime_s
-        self._before_return = before_return
+        self._earlier = earlier
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
-        self._rows = rows = Rows(core.store, core.raft, identity_store.trust.cluster)
+        self._rows = rows = Rows(core.store, core.raft, lambda: identity_store.trust)
+        self._roster = Roster(rows, env, core.config.data_dir, self._log)
         self._roll = MachineList(
-            rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, identity_store
+            rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, identity_store, self._roster
         )
         self._admission = Admission(
             rows,
@@ -76,6 +81,7 @@ class EnrollmentService:
         self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
+        self._confirmation = Confirmation(self._roll, identity_store, earlier, self._rotation.progress, self._log)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     def is_client(self, fingerprint: str) -> bool:
@@ -87,8 +93,15 @@ class EnrollmentService:
 
     def endpoints(self) -> list[Endpoint]:
         """See `ServerEnrollment`."""
-        families = (self._admission, self._rotation, self._issuer, self._backup_key)
+        families = (self._admission, self._rotation, self._issuer, self._backup_key, self._confirmation)
         return [each for family in families for each in family.endpoints()]
+
+    def hosts(self) -> dict[str, str]:
+        """Return the catalog's address of each enrolled machine, by its name in lower case. Empty without a leader."""
+        if not (self._core.raft.leader_address and self._core.raft.settled):
+            return {}
+        nodes = (self._core.store.tables.nodes.get(fold(each.name)) for each in self._rows.machines() if not each.ends)
+        return {node.node.lower(): node.address for node in nodes if node is not None}
 
     def lifetimes(self) -> Iterator[Lifetime]:
         """See `ServerEnrollment`."""
@@ -103,16 +116,14 @@ class EnrollmentService:
 
     def anonymous(self, others: RPCService) -> RPCService:
         """See `ServerEnrollment`."""
-        clock = self._core.env.clock
         return GrantService(
+            self._core,
             self._identity_store,
             self._rows,
             self._remote,
-            clock,
             others,
             lifetime_s=self._lifetime_s,
-            has_leader=lambda: bool(self._core.raft.leader_address),
-            before_return=self._before_return,
+            earlier=self._earlier,
         )
 
     def refuses(self, member: Member) -> bool:
@@ -150,8 +161,15 @@ class EnrollmentService:
                 own.sign_own(own.trust, self._lifetime_s)
             if stated.generation and own.identity.founding:
                 own.change(replace(own.identity, founding=False))
+            if own.identity.is_recovering and stated.generation >= own.trust.generation:
+                own.change(replace(own.identity, is_recovering=False))
+            if stated.format > FORMAT:
+                self._throttled.say(self._log.error, NewerFormat("the cluster's trust", stated.format).reason)
             if not own.identity.founding:
                 await self._write_admin_token()
+            if self._core.raft.settled:
+                self._roster.update()
+                await self._roster.store()
             await sleep(LOOK_S)
 
     async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
@@ -160,14 +178,16 @@ class EnrollmentService:
             await sleep(ASK_OTHERS_S)
             if not self._core.raft.leader_address:
                 await ask_others()
-            elif self._rows.trust().generation and self._rows.machine(self._identity_store.identity.name) is None:
-                await self._ask_for_row()
+            elif self._rows.trust().generation:
+                row = self._rows.machine(self._identity_store.identity.name)
+                if row is None or not row.signs_nonce:
+                    await self._ask_for_row()
 
     async def _ask_for_row(self) -> None:
-        """After the restore of a snapshot that is older than this server."""
+        """Have the leader write this server's row, which a restored snapshot may lack, with `signs_nonce`."""
         own = self._identity_store
         asked = AdmitRequest(
-            name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.identity.grant.agent_token
+            name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.request().agent_token, signs_nonce=True
         )
         try:
             problem = (await self._remote(ADMIT, asked)).refusal

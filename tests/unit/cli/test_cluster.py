@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.cli.commands import cluster
+from pyconsul_agent.cli.commands import cluster, cluster_takeover
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.wire.join_token import JoinToken, digest_of
@@ -54,6 +54,24 @@ def test_a_new_token_waits_for_a_first_server_that_is_starting(run):
     assert run("token", [], *starting, {"Token": "PYC1-x"})[:3] == (0, "PYC1-x\n", "")
     code, _, errors, asked = run("token", ["-token=mine"], denied)
     assert (code, len(asked)) == (1, 1) and "Permission denied" in errors
+
+
+def test_a_removal_that_replaces_the_commands_own_token_succeeds(run):
+    refusals = [Reply(403, 0, b"ACL not found")] * (cluster.REFUSED_POLLS_MAX + 1)
+    code, out, errors, _ = run("remove", ["-token=old", "b"], progress(2, "shut", "a"), *refusals)
+    assert (code, errors) == (0, "") and "take the new admin.token" in out and out.endswith("Removed b\n")
+
+
+def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkeypatch):
+    monkeypatch.setattr(cluster_takeover, "SPREAD_S", 0)
+
+    def machines(*current):
+        roles = {"c1": "client", "s1": "server", "s4": "server"}
+        return {"Machines": [{"Name": name, "Role": role, "Current": name in current} for name, role in roles.items()]}
+
+    code, out, _, asked = run("takeover", [], machines(), machines("s4", "c1"))
+    assert (code, [method for _, method, _ in asked]) == (0, ["POST", "GET"])
+    assert "Servers that have not returned: s1. " in out and "Clients" not in out
 
 
 def test_a_whole_token_is_revoked_by_its_id(run):

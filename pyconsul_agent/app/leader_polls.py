@@ -1,0 +1,56 @@
+"""Polls whether an enrolled machine has a leader, for its `LeaderRecord`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from pyconsul_agent.client.node import ClientNode
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
+from pyconsul_agent.structs.methods import STATUS_LEADER
+from pyconsul_agent.structs.requests import DCSpecificRequest
+
+if TYPE_CHECKING:
+    from pyconsul_agent.app.factories import Node
+
+POLL_S = 1.0
+CALL_S_MAX = 1.5
+MEMBERS_PER_POLL = 16
+"""A client's interval grows by POLL_S for each so many members, which bounds the servers' load."""
+SERVERS_CALLED_MAX = 3
+
+
+class LeaderPolls:
+    """A server reads its own Raft state. A client calls a server."""
+
+    def __init__(self, node: Node, datacenter: str, record: LeaderRecord) -> None:
+        self._node = node
+        self._datacenter = datacenter
+        self._record = record
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            await self._record.note(await self._has_leader())
+            members = len(self._node.lan_members()) if isinstance(self._node, ClientNode) else 0
+            await sleep(POLL_S * (1 + members // MEMBERS_PER_POLL))
+
+    async def _keeps_leader(self, node: Node) -> bool:
+        """Read a server's leader twice. One that resumes after a pause still names its old leader for a moment."""
+        if not node.stats()["consul"]["leader_addr"]:
+            return False
+        await sleep(POLL_S)
+        return bool(node.stats()["consul"]["leader_addr"])
+
+    async def _has_leader(self) -> bool:
+        node = self._node
+        if not isinstance(node, ClientNode):
+            return await self._keeps_leader(node)
+        for server in node.servers_to_call()[:SERVERS_CALLED_MAX]:
+            with suppress(ConsulError, TimeoutError):  # the findings report servers that do not respond
+                async with timeout(CALL_S_MAX):
+                    if await node.call_server(server, STATUS_LEADER, DCSpecificRequest(datacenter=self._datacenter)):
+                        return True
+        return False

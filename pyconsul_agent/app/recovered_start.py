@@ -1,0 +1,82 @@
+"""The start of an enrolled server after `operator recover`: separates it from the servers that were given up.
+
+As after `-restore`, it gets a new CA before Raft starts. So the given-up servers cannot overwrite its log if they
+return, and it cannot overwrite theirs if they were only unreachable.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.app.restore import AWAITED_S, Awaited
+from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
+from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import ConfigError, reason_of
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment import certificates, grants, takeover
+from pyconsul_agent.runtime.enrollment.census import Census
+from pyconsul_agent.runtime.enrollment.identity_store import write_identity
+from pyconsul_agent.runtime.raft.recovery import parse_peers
+from pyconsul_agent.structs.enrollment import SERVER
+from pyconsul_agent.wire.go import gojson
+
+PEERS_FILE = "raft/peers.json"
+
+
+def is_requested(files: Files, data_dir: str) -> bool:
+    """Whether `server.recovery` will apply a `peers.json` at this start."""
+    return files.exists(f"{data_dir}/{PEERS_FILE}") and files.exists(f"{data_dir}/raft/peers.info")
+
+
+async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census) -> None:
+    """Store the trust of the recovered cluster, or cancel a needless recovery. Raises ConfigError.
+
+    `peers.json` is removed later, so a crash in between repeats this step, which is harmless.
+    """
+    unlock = lock_data_dir(env.files, options.data_dir)
+    try:
+        await _prepare(options, env, log, key, census)
+    except OSError as error:
+        raise ConfigError(f"cannot recover: {reason_of(error)}; fix this and restart the agent") from None
+    finally:
+        unlock()
+
+
+async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census) -> None:
+    files, data_dir = env.files, options.data_dir
+    path = f"{data_dir}/{PEERS_FILE}"
+    try:
+        survivors = parse_peers(files.read(path)).servers or ()
+    except ConfigError as error:
+        raise ConfigError(f"recovery failed to parse {error}") from None
+    identity = stored_identity(files, data_dir)
+    assert identity is not None, "the caller has found the file"
+    trust = identity.grant.trust
+    count = await census.take(certificates.authorities_in(trust.succession), identity.servers, with_seeds=True)
+    running = {server: each.greeting for server, each in count.greeted.items() if each.greeting.begins == trust.begins}
+    given_up = running.keys() - {each.address for each in survivors}
+    if any(each.has_leader for each in running.values()) or 2 * len(given_up) > len(trust.servers):
+        files.rename(path, f"{path}.refused")
+        files.sync_dir(f"{data_dir}/raft")
+        log.error(
+            "The recovery is cancelled, since the cluster has a quorum. This server starts with its data unchanged",
+            servers=" ".join(running),
+        )
+        return
+    unreachable = set(count.unreachable) - {each.address for each in survivors}
+    found_down = 2 * (len(given_up) + len(unreachable)) <= len(trust.servers)
+    now, public = env.clock.wall_ns() // 10**9, key.public_key()
+    recovery = hashlib.sha256(" ".join(sorted(each.id for each in survivors)).encode()).hexdigest()
+    trust = takeover.begin_anew(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
+    grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
+    servers = tuple(dict.fromkeys((*(each.address for each in survivors), *identity.servers)))
+    files.write_atomic(f"{data_dir}/{RESTORE_FILE}", gojson.encode(Awaited(until=now + AWAITED_S, is_unlisted=True)))
+    write_identity(
+        files, f"{data_dir}/{IDENTITY_FILE}", replace(identity, grant=grant, servers=servers, is_recovering=True)
+    )
+    if not found_down:
+        log.warn(takeover.UNCONFIRMED)

@@ -1,0 +1,228 @@
+"""Every enrolled machine's side of a takeover: finds a restored or recovered server, and joins it or objects.
+
+`runtime.enrollment.takeover` has the rules, and `restore_rejoin` is the other side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+
+from pyconsul_agent.app.restore import NEXT_FILE
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError, NetError, Removed, StartAgain, reason_of
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment import certificates, takeover
+from pyconsul_agent.runtime.enrollment.census import Census, address_of
+from pyconsul_agent.runtime.enrollment.exchange import Exchange, Greeted
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, write_identity
+from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
+from pyconsul_agent.runtime.enrollment.peers import accepts_server
+from pyconsul_agent.runtime.enrollment.renewal import SERVERS_KEPT_MAX, generation_of
+from pyconsul_agent.runtime.enrollment.takeover import Evidence, Verdict
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.serf.consul import parse_server
+from pyconsul_agent.structs.enrollment import Grant, GrantReply, GrantRequest, Greeting, Trust
+from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
+
+TICK_S = 1.0
+SEARCH_S = 5.0
+"""The interval between searches. A new caller is greeted at the next tick."""
+SEARCHES_PER_LOOKUP = 6
+"""`retry_join` may name a cloud's API, so it is consulted less often."""
+
+
+class Survivor:
+    """`fatal` stops the agent; with `StartAgain` it restarts."""
+
+    def __init__(
+        self,
+        options: Options,
+        env: Env,
+        log: Log,
+        identity_store: IdentityStore,
+        exchange: Exchange,
+        census: Census,
+        lan: GossipPool,
+        record: LeaderRecord,
+        *,
+        fatal: Callable[[ConsulError], None],
+    ) -> None:
+        self._options = options
+        self._env = env
+        self._log = log
+        self._own = identity_store
+        self._exchange = exchange
+        self._census = census
+        self._lan = lan
+        self._record = record
+        self._fatal = fatal
+        self._throttled = ThrottledLog(env.clock.monotonic)
+
+    async def run(self) -> None:
+        """Search until cancelled. In a healthy cluster there is no address to greet."""
+        clock, due, searches, callers = self._env.clock.monotonic, 0.0, 0, set[str]()
+        while True:
+            await sleep(TICK_S)
+            earlier_callers, callers = callers, self._callers()
+            is_recovering = self._own.identity.is_recovering
+            if clock() >= due or is_recovering or callers - earlier_callers:
+                with_seeds = not self._record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
+                await self._search(callers | self._missing(), with_seeds)
+                due, searches = clock() + SEARCH_S, searches + 1
+
+    def _callers(self) -> set[str]:
+        """Return the servers that may be restored: they called with an unknown gossip key, or their tags say so."""
+        found = {endpoint(host, self._options.ports.server) for host in self._lan.wrong_keys(0.0)}
+        later = self._own.trust.generation + takeover.GENERATIONS_SKIPPED // 2
+        return found | {server for server, generation in self._living().items() if generation > later}
+
+    def _living(self) -> dict[str, int]:
+        """Return the generation of each other server that is alive in gossip."""
+        found = {}
+        for member in self._lan.members():
+            if member.status is MemberStatus.ALIVE and (info := parse_server(member)) is not None:
+                found[endpoint(info.address, info.port)] = generation_of(member)
+        found.pop(self._own_address(), None)
+        return found
+
+    def _own_address(self) -> str:
+        return endpoint(self._options.resolved.advertise, self._options.ports.server)
+
+    def _missing(self) -> set[str]:
+        """Return the known servers that are not alive in gossip, if their absence could matter to this machine.
+
+        It matters to a server even with a leader: several removed servers that return together elect one.
+        """
+        known, living = set(self._own.identity.servers) - {self._own_address()}, self._living()
+        if self._own.identity.is_recovering:
+            return known
+        is_short = self._options.server and len(living) + 1 < len(self._own.trust.servers)
+        return known - living.keys() if is_short or not self._record.has_leader else set()
+
+    def _authorities(self) -> list[str]:
+        """Return the CAs that vouch for servers. The other survivors of a recovery have left the earlier ones too."""
+        trust = self._own.trust
+        if self._own.identity.is_recovering:
+            return certificates.authorities_in(trust.succession)
+        return [certificates.fingerprint_of(each) for each in trust.authorities]
+
+    async def _search(self, servers: Collection[str], with_seeds: bool) -> None:
+        if not servers and not with_seeds:
+            return
+        trust, is_recovering = self._own.trust, self._own.identity.is_recovering
+        # A recovered server that missed a rotation has no CA that this machine accepts, but its key is known.
+        count = await self._census.take(self._authorities(), servers, pinned=trust.servers, with_seeds=with_seeds)
+        for server, greeted in count.greeted.items():
+            if self._own.trust != trust or not accepts_server(trust, greeted.fingerprint):
+                continue
+            try:
+                if is_recovering and greeted.greeting.takeover.recovery == trust.takeover.recovery:
+                    await self._agree(server, greeted)
+                elif greeted.greeting.restored > trust.generation:
+                    await self._consider(server, greeted)
+                elif self._options.server and greeted.is_vouched and not is_recovering:
+                    await self._stop_if_removed(server, greeted)
+            except ConsulError as error:
+                self._throttled.say(self._log.warn, "cannot ask a server", server=server, error=str(error))
+
+    async def _agree(self, server: str, greeted: Greeted) -> None:
+        """Adopt the trust of another survivor if it ranks higher. Each has made a CA, and Raft needs one for all."""
+        trust = self._own.trust
+        if _rank(greeted.greeting) <= _rank(trust):
+            return
+        reply = await self._ask(server, greeted, replace(self._own.request(), recovery=trust.takeover.recovery))
+        if reply.is_removed:
+            self._fatal(Removed(reply.refusal))
+        elif reply.grant is not None and _rank(reply.grant.trust) > _rank(self._own.trust):
+            self._own.take(reply.grant)
+
+    async def _stop_if_removed(self, server: str, greeted: Greeted) -> None:
+        if greeted.fingerprint != self._own.fingerprint:
+            reply = await self._ask(server, greeted, self._own.request())
+            if reply.is_removed:
+                self._fatal(Removed(reply.refusal))
+
+    async def _consider(self, server: str, offer: Greeted) -> None:
+        trust, evidence = self._own.trust, await self._evidence()
+        if self._own.trust != trust:
+            return
+        verdict = takeover.verdict(offer, evidence)
+        if verdict is Verdict.WAIT:
+            message = "not joining a restored cluster while this one may have a quorum; if not, run `cluster takeover`"
+            self._throttled.say(self._log.warn, message, server=server)
+        elif verdict is Verdict.OBJECT:
+            message = "not joining a restored cluster: this one has had a leader since that restore"
+            self._throttled.say(self._log.warn, message, server=server)
+            reply = await self._ask(server, offer, replace(self._own.request(), objects=True))
+            if reply.is_removed and takeover.is_removal_binding(offer, evidence):
+                self._fatal(Removed(reply.refusal))
+        else:
+            reply = await self._ask(server, offer, self._own.request())
+            if reply.is_removed:
+                self._fatal(Removed(reply.refusal))
+            elif reply.grant is None:
+                raise ConsulError(reply.refusal)
+            elif not self._record.has_leader:
+                await self._join(server, reply.grant)
+
+    async def _evidence(self) -> Evidence:
+        trust = self._own.trust
+        servers = {*self._own.identity.servers, *self._living()} - {self._own_address()}
+        count = await self._census.take(self._authorities(), servers, pinned=trust.servers)
+        running = [
+            each
+            for each in count.greeted.values()
+            if each.greeting.restored <= trust.generation and accepts_server(trust, each.fingerprint)
+        ]
+        return Evidence(
+            now_ms=self._env.clock.wall_ns() // 10**6,
+            spans=self._record.spans,
+            has_leader=self._record.has_leader,
+            is_server=self._options.server,
+            servers=len(trust.servers),
+            running=running,
+            gone=len(servers) - len(running) - len(count.unreachable),
+            unreachable=len(count.unreachable),
+        )
+
+    async def _ask(self, server: str, greeted: Greeted, request: GrantRequest) -> GrantReply:
+        """Send a request to the same server, in the same cluster, that sent this greeting."""
+        return await self._exchange.ask(
+            *address_of(server),
+            request,
+            authorities=[],
+            pinned=[greeted.fingerprint],
+            restored=greeted.greeting.restored,
+            wrong_clock=partial(self._throttled.say, self._log.error),
+        )
+
+    async def _join(self, server: str, grant: Grant) -> None:
+        """Switch to the restored cluster. A server restarts first: the new CA must never meet its old Raft log."""
+        own = self._own
+        servers = tuple(dict.fromkeys((server, *own.identity.servers)))[:SERVERS_KEPT_MAX]
+        if not self._options.server:
+            self._log.warn("joining the restored cluster", server=server)
+            own.change(replace(own.identity, servers=servers))
+            own.take(grant)
+            with suppress(NetError):  # the restored server also calls by gossip
+                await self._lan.contact(address_of(server)[0])
+            return
+        identity = replace(own.identity, grant=grant, servers=servers, founding=False, is_recovering=False)
+        try:
+            write_identity(self._env.files, f"{self._options.data_dir}/{NEXT_FILE}", identity)
+        except OSError as error:
+            self._log.error("cannot join the restored cluster, trying again", error=reason_of(error))
+        else:
+            self._fatal(StartAgain("the cluster was restored or recovered, and this server joins it"))
+
+
+def _rank(trust: Trust | Greeting) -> tuple[int, str]:
+    """Order the trusts of survivors. The one that missed the fewest generations ranks highest."""
+    return trust.restored, certificates.authorities_in(trust.succession[-1:])[0]

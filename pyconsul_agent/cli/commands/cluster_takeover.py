@@ -1,0 +1,56 @@
+"""`cluster takeover`: lets a restored or recovered cluster take over the machines of the earlier one."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask
+from pyconsul_agent.cli.failures import at_most, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.wire.go.gotypes import parse_duration
+
+POLL_S = 0.5
+SPREAD_S = 2.0
+"""The time in which the machines that are here already show the new generation."""
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Declare the earlier servers lost, wait for the clients, and list the machines that have not returned."""
+    at_most(arguments, 0)
+    with failing("Error", APIError):
+        ask(context, "POST", "takeover")
+        context.say("The earlier servers count as lost. Their machines now join this cluster.")
+        context.out.flush()
+        time.sleep(SPREAD_S)
+        progress = ask(context, "GET", "machines")
+        deadline = time.monotonic() + seconds(parse_duration(context.text("wait")))
+        while _absent(progress, "client") and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+            progress = ask(context, "GET", "machines")
+    if clients := _absent(progress, "client"):
+        context.say(f"Clients that have not returned yet: {', '.join(clients)}")
+    if servers := _absent(progress, "server"):
+        context.say(f"Servers that have not returned: {', '.join(servers)}. Run `cluster remove` for each lost one.")
+    return 0
+
+
+def _absent(progress: Any, role: str) -> list[str]:
+    """Return the machines of this role that do not show the cluster's current trust."""
+    machines = [each for each in progress["Machines"] if each["Role"] == role]
+    return [each["Name"] for each in machines if not each["Current"]]
+
+
+TAKEOVER = Command(
+    "consul cluster takeover [options]",
+    "Declares the servers from before `-restore` or `operator recover` lost, so that the surviving machines join this "
+    "cluster. Run it only when you know that those servers are down, and not just unreachable. A machine that has a "
+    "leader stays where it is.",
+    run,
+    (DATA_DIR, Flag("wait", "duration", "How long to wait for the clients to return.", "1m")),
+    groups="C",
+)

@@ -1,0 +1,51 @@
+"""The options of a trial restore (`-trial`), which must affect nothing outside its data directory."""
+
+from __future__ import annotations
+
+import ipaddress
+
+from pyconsul_agent.config.options import Addresses, BackupOptions, ExternalCheckOptions, Options
+from pyconsul_agent.record import replace
+
+LOOPBACK = "127.0.0.1"
+TRIAL_NOTICE = (
+    "This is a trial of a restore: it listens on loopback, contacts and admits no machine, and runs no checks. "
+    "To restore in earnest, use an empty data directory and leave -trial out"
+)
+
+
+def confined(options: Options) -> Options:
+    """Return the options with loopback addresses, and without what acts on other programs or their files.
+
+    A trial may be started with production's configuration. `env.isolation` blocks whatever else would connect.
+    """
+    bind = _on_loopback(options.bind_addr)
+    return replace(
+        options,
+        bind_addr=bind,
+        advertise_addr=bind,
+        advertise_addr_wan="",
+        serf_lan="",
+        serf_lan_allowed_cidrs=(),
+        client_addr=_on_loopback(options.client_addr),
+        addresses=Addresses(),
+        start_join=(),
+        start_join_wan=(),
+        retry_join=(),
+        retry_join_wan=(),
+        search_network=False,
+        services=(),
+        checks=(),
+        watches=(),
+        register_containers="",
+        external_checks=ExternalCheckOptions(),
+        backup=BackupOptions(interval=0.0),
+        enrollment=replace(options.enrollment, ca_copy=""),
+    )
+
+
+def _on_loopback(address: str) -> str:
+    try:
+        return address if ipaddress.ip_address(address).is_loopback else LOOPBACK
+    except ValueError:  # a template, or several addresses
+        return LOOPBACK

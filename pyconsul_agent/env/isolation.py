@@ -1,0 +1,88 @@
+"""An `Env` that can listen, but cannot connect, send, look up names or run programs. A trial restore runs in one."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from typing import Any, NoReturn, cast
+
+from pyconsul_agent.env.base import Address, Datagrams, Env, Net, Resolver
+from pyconsul_agent.errors import DialError, NetError
+from pyconsul_agent.record import replace
+
+REFUSAL = "a trial of a restore contacts nothing"
+
+
+def isolated(env: Env, own_port: Address) -> Env:
+    """Return an environment whose only outgoing connections are those to the agent's `own_port`."""
+    return replace(
+        env,
+        net=cast(Net, _ListeningNet(env.net, own_port)),
+        user_net=cast(Net, _ListeningNet(env.user_net, own_port)),
+        resolver=_OwnAddressOnly(own_port[0]),
+        user_resolver=_OwnAddressOnly(own_port[0]),
+        process=_NoProcesses(),
+    )
+
+
+class _ListeningNet:
+    """Implements `Net`."""
+
+    def __init__(self, net: Net, own_port: Address) -> None:
+        self._net = net
+        self._own_port = own_port
+        self.listen = net.listen
+        self.listen_unix = net.listen_unix
+        self.questions = net.questions
+
+    async def connect(self, factory: Any, host: str, port: int, **options: Any) -> Any:
+        if (host, port) != self._own_port:
+            raise DialError(REFUSAL)
+        return await self._net.connect(factory, host, port, **options)
+
+    async def connect_unix(self, factory: Any, path: str) -> NoReturn:
+        raise DialError(REFUSAL)
+
+    async def group(self, receive: Any, group: Address, host: str) -> NoReturn:
+        raise NetError(REFUSAL)
+
+    async def datagrams(
+        self, receive: Callable[[bytes, Address], None], host: str, port: int, *, connected: object = None
+    ) -> Datagrams:
+        if connected is not None or port == 0:  # such a socket is opened in order to send
+            raise NetError(REFUSAL)
+        return _MuteDatagrams(await self._net.datagrams(receive, host, port))
+
+
+class _MuteDatagrams:
+    """Implements `Datagrams`."""
+
+    def __init__(self, socket: Datagrams) -> None:
+        self._socket = socket
+
+    @property
+    def local(self) -> Address:
+        return self._socket.local
+
+    def send(self, data: bytes, to: Address) -> None:
+        """Drop the datagram."""
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+class _OwnAddressOnly(Resolver):
+    def __init__(self, address: str) -> None:
+        self._address = address
+
+    async def resolve(self, host: str) -> list[str]:
+        if host != self._address:
+            raise NetError(REFUSAL)
+        return [host]
+
+
+class _NoProcesses:
+    """Implements `Process`."""
+
+    async def run(self, *arguments: Any, **options: Any) -> NoReturn:
+        raise OSError(errno.EPERM, "a trial of a restore runs no programs")

@@ -1,0 +1,76 @@
+"""Greets the servers that a machine knows of, and separates those that are down from those that are unreachable."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from contextlib import aclosing, suppress
+
+from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import ConsulError, DialRefused
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import Record
+from pyconsul_agent.runtime.enrollment.exchange import Exchange, Greeted, Unfit
+from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.runtime.gossip.address import parse_join_address
+
+LOOKUP_S_MAX = 5.0
+
+
+class Count(Record):
+    """The servers by their `host:port`, in sorted order."""
+
+    greeted: Mapping[str, Greeted]
+    foreign: tuple[str, ...]
+    """A server of another cluster responded."""
+    down: tuple[str, ...]
+    """The host refused the connection, so no server runs there."""
+    unreachable: tuple[str, ...]
+    """Nothing is known: a server may be running there."""
+
+
+class Census:
+    """`seeds` are the servers that the configuration names."""
+
+    def __init__(self, exchange: Exchange, seeds: Seeds) -> None:
+        self._exchange = exchange
+        self._seeds = seeds
+
+    async def take(
+        self,
+        authorities: Collection[str],
+        known: Collection[str] = (),
+        *,
+        pinned: Collection[str] = (),
+        with_seeds: bool = False,
+    ) -> Count:
+        """Greet the `known` servers at once. One is foreign unless `authorities` vouch for it or it is `pinned`."""
+        addresses = {address_of(text) for text in known}
+        if with_seeds:
+            with suppress(TimeoutError):  # a name that cannot be looked up names no server
+                async with timeout(LOOKUP_S_MAX), aclosing(self._seeds.addresses(lambda name, error: None)) as seeds:
+                    async for address in seeds:
+                        addresses.add(address)
+
+        async def greet(address: Address) -> tuple[str, Greeted | ConsulError]:
+            try:
+                return endpoint(*address), await self._exchange.greet(*address, authorities, pinned)
+            except ConsulError as error:
+                return endpoint(*address), error
+
+        results = dict(await asyncio.gather(*map(greet, sorted(addresses))))
+        return Count(
+            greeted={server: each for server, each in results.items() if isinstance(each, Greeted)},
+            foreign=tuple(server for server, each in results.items() if isinstance(each, Unfit)),
+            down=tuple(server for server, each in results.items() if isinstance(each, DialRefused)),
+            unreachable=tuple(
+                server for server, each in results.items() if not isinstance(each, Greeted | Unfit | DialRefused)
+            ),
+        )
+
+
+def address_of(server: str) -> Address:
+    """Split `host:port`."""
+    target = parse_join_address(server, 0)
+    return target.host, target.port

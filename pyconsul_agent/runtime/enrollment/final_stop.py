@@ -1,0 +1,45 @@
+"""Keeps a removed machine, or a needlessly restored server, stopped across restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.env.base import Files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import Removed, reason_of
+
+STOPPED_FILE = "enrollment.stopped"
+"""Holds the reason. The agent does not start while this file exists."""
+REASON_BYTES_MAX = 4096
+
+
+def recording_stops(
+    files: Files, data_dir: str, log: Log, fatal: Callable[[BaseException], None]
+) -> Callable[[BaseException], None]:
+    """Wrap `fatal`, so that it first writes the reason for a `Removed` to disk."""
+    path = f"{data_dir}/{STOPPED_FILE}"
+
+    def stop(error: BaseException) -> None:
+        if isinstance(error, Removed):
+            try:
+                _write(files, path, f"{error}\n".encode())
+            except OSError as failure:
+                log.error("cannot record that this agent must stay stopped: do not start it", error=reason_of(failure))
+        fatal(error)
+
+    return stop
+
+
+def _write(files: Files, path: str, reason: bytes) -> None:
+    try:
+        files.write_atomic(path, reason)
+    except OSError:  # a full disk usually still takes an empty file
+        files.write_atomic(path, b"")
+
+
+def refuse_if_stopped(files: Files, data_dir: str) -> None:
+    """Raise Removed, with the recorded reason, if an earlier run has stopped for good."""
+    path = f"{data_dir}/{STOPPED_FILE}"
+    if files.exists(path):
+        reason = files.read(path, bytes_max=REASON_BYTES_MAX).decode(errors="replace").strip()
+        raise Removed(reason or f"this machine is no longer part of the cluster: empty {data_dir} and enroll it again")

@@ -1,0 +1,85 @@
+"""The periods in which this machine had a leader, kept on disk as evidence against a needless restore."""
+
+from __future__ import annotations
+
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import DecodeError, reason_of
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.base import GoStruct, wire
+from pyconsul_agent.structs.enrollment import Span
+from pyconsul_agent.telemetry.log_limits import ThrottledLog
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+
+RECORD_FILE = "enrollment.seen"
+FILE_BYTES_MAX = 64 * 1024
+SPANS_MAX = 16
+BRIDGED_MS = 30_000
+"""A shorter gap within one run, such as an election, does not end a span."""
+UNSAVED_MS_MAX = 60_000
+UNSAVED_SHARE = 10
+"""A crash loses at most a tenth of the current span, and at most UNSAVED_MS_MAX."""
+
+
+class StoredSpans(GoStruct):
+    """The content of RECORD_FILE."""
+
+    spans: tuple[Span, ...] = wire("Spans", default=())
+
+
+class LeaderRecord:
+    """`spans` are in order. `has_leader` is the result of the last poll."""
+
+    def __init__(self, env: Env, data_dir: str, log: Log) -> None:
+        self._env = env
+        self._log = log
+        self._throttled = ThrottledLog(env.clock.monotonic)
+        self._path = f"{data_dir}/{RECORD_FILE}"
+        self.spans = self._stored = self._load()
+        self.has_leader = False
+        self._has_own_span = False
+
+    def _load(self) -> tuple[Span, ...]:
+        try:
+            return decode(StoredSpans, parse(self._env.files.read(self._path, bytes_max=FILE_BYTES_MAX))).spans
+        except FileNotFoundError:
+            return ()
+        except (OSError, ValueError, DecodeError) as error:
+            self._log.warn("cannot read when this machine last had a leader", file=self._path, error=str(error))
+            return ()
+
+    async def note(self, has_leader: bool) -> None:
+        """Record the result of a poll."""
+        self.has_leader = has_leader
+        if has_leader:
+            self._extend(self._env.clock.wall_ns() // 10**6)
+        if self._is_store_due():
+            spans = self.spans
+            data = gojson.encode(StoredSpans(spans=spans))
+            try:
+                await self._env.blocking(lambda: self._env.files.write_atomic(self._path, data))
+            except OSError as error:
+                self._throttled.say(self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=reason_of(error))
+            else:
+                self._stored = spans
+
+    def _extend(self, now_ms: int) -> None:
+        spans = [each for each in self.spans if each.first_ms <= now_ms]  # the others are from a clock that was ahead
+        continues = self._has_own_span and len(spans) == len(self.spans)
+        if spans and now_ms - spans[-1].last_ms < (BRIDGED_MS if continues else 0):
+            spans[-1] = replace(spans[-1], last_ms=now_ms)
+        else:
+            spans.append(Span(first_ms=now_ms, last_ms=now_ms))
+        if len(spans) > SPANS_MAX:  # forgetting a gap can only prevent a takeover
+            spans[:2] = [replace(spans[1], first_ms=spans[0].first_ms)]
+        self.spans, self._has_own_span = tuple(spans), True
+
+    def _is_store_due(self) -> bool:
+        if self.spans == self._stored:
+            return False
+        current = self.spans[-1]
+        if not self.has_leader or not self._stored or self._stored[-1].first_ms != current.first_ms:
+            return True
+        allowed_ms = min((current.last_ms - current.first_ms) // UNSAVED_SHARE, UNSAVED_MS_MAX)
+        return abs(current.last_ms - self._stored[-1].last_ms) >= allowed_ms

@@ -1,0 +1,137 @@
+"""The rules by which a restored or recovered cluster takes over the machines of the earlier one. No I/O.
+
+See docs/internals/decisions/0020-takeover.md.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Sequence
+
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment.exchange import Greeted
+from pyconsul_agent.structs.enrollment import Span, Takeover, Trust
+
+GENERATIONS_SKIPPED = 1_000_000
+"""More than the earlier cluster can have published since the state that the new one begins with."""
+ROUNDING_MS = 1000
+"""Servers state their time in whole seconds."""
+UNCONFIRMED = (
+    "The earlier servers are unreachable, but may be running, so no machine is taken over. If they are lost, run "
+    "`cluster takeover` on this server"
+)
+
+
+def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recovery: str = "") -> Trust:
+    """Return the trust with which the server with the fingerprint `own_key` begins the cluster anew.
+
+    Its CA is new, so no Raft message passes between it and the earlier servers. Machines verify it by the succession.
+    """
+    newest = certificates.authorities_in(trust.succession[-1:])[0]
+    signers = (each for each in trust.authorities if certificates.fingerprint_of(each) == newest)
+    authority = certificates.make_authority(trust.begins, now)
+    succession = (*trust.succession, certificates.successor(authority, next(signers, trust.authorities[0])))
+    return replace(
+        trust,
+        generation=trust.generation + GENERATIONS_SKIPPED,
+        restored=trust.generation + GENERATIONS_SKIPPED,
+        authorities=(authority,),
+        succession=succession[-certificates.SUCCESSION_MAX :],
+        takeover=Takeover(
+            authority=certificates.fingerprint_of(authority),
+            recovery=recovery,
+            began=now,
+            found_down=found_down,
+            earlier_servers=tuple(each for each in trust.servers if each != own_key),
+            barred=trust.takeover.barred,
+        ),
+    )
+
+
+def for_trial(trust: Trust, gossip_key: bytes) -> Trust:
+    """Cut the ties of a restored trust, so that no machine accepts it even if a release without trials runs it."""
+    return replace(trust, succession=(trust.authorities[0].certificate,), gossip_keys=(gossip_key.hex(),))
+
+
+def is_authorized(terms: Takeover) -> bool:
+    """Whether the new cluster may take over machines at all. A restore by 0.3.0 has no terms."""
+    return terms.found_down or bool(terms.confirmed) or not terms.began
+
+
+class Evidence(Record):
+    """What a machine knows about its own cluster. Times are in milliseconds by its own clock."""
+
+    now_ms: int
+    spans: Sequence[Span]
+    """When this machine had a leader."""
+    has_leader: bool
+    is_server: bool
+    servers: int
+    """The number of enrolled servers."""
+    running: Sequence[Greeted]
+    """The other servers that responded, and are still in this machine's cluster."""
+    gone: int
+    """The addresses of servers where none runs, or one of another cluster."""
+    unreachable: int
+
+
+class Verdict(enum.Enum):
+    """What a machine does about a restored cluster."""
+
+    JOIN = enum.auto()
+    WAIT = enum.auto()
+    OBJECT = enum.auto()
+    """Stay, and report that the machine's own cluster is alive."""
+
+
+def verdict(offer: Greeted, evidence: Evidence) -> Verdict:
+    """Decide whether a machine leaves its cluster for the restored one that sent `offer`."""
+    terms = offer.greeting.takeover
+    if evidence.has_leader or any(each.greeting.has_leader for each in evidence.running):
+        return Verdict.OBJECT
+    if terms.began and _had_leader(evidence, _own_time(offer, terms.began), math.inf):
+        return Verdict.OBJECT
+    running = len(evidence.running) + evidence.is_server
+    if not offer.greeting.has_leader or not is_authorized(terms) or 2 * running > evidence.servers:
+        return Verdict.WAIT
+    if terms.confirmed or not terms.began:
+        return Verdict.JOIN
+    may_have_quorum = 2 * (running + evidence.unreachable) > evidence.servers or 2 * evidence.gone < evidence.servers
+    return Verdict.WAIT if may_have_quorum else Verdict.JOIN
+
+
+def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:
+    """Whether a removal by the new cluster holds, although this machine's own cluster has a leader again.
+
+    It holds if that cluster was down from the restore until the removal: the operator removed servers that really
+    were lost, and they have returned together. A restore must also have followers, or it may be a drill.
+    """
+    terms = offer.greeting.takeover
+    if not terms.confirmed or not (terms.recovery or offer.greeting.has_followers):
+        return False
+    began_ms = _own_time(offer, terms.began)
+    if not any(each.last_ms < began_ms for each in evidence.spans):  # without a record, a gap proves nothing
+        return False
+    return not _had_leader(evidence, began_ms, max(began_ms, _own_time(offer, terms.confirmed) - ROUNDING_MS))
+
+
+def _own_time(offer: Greeted, time: int) -> int:
+    """Convert a time of the offering server to this machine's clock, so that a constant offset does not matter."""
+    return time * 1000 + offer.ahead_ms + ROUNDING_MS
+
+
+def _had_leader(evidence: Evidence, first_ms: float, last_ms: float) -> bool:
+    """Whether this machine, or a server that responded, had a leader at some time in this period."""
+    witnesses = [(evidence.spans, 0, evidence.has_leader)]
+    witnesses += [(each.greeting.leader_spans, each.ahead_ms, each.greeting.has_leader) for each in evidence.running]
+    for spans, ahead_ms, has_leader in witnesses:
+        for span in spans:
+            begin, end = span.first_ms + ahead_ms, span.last_ms + ahead_ms
+            if end > evidence.now_ms + 2 * ROUNDING_MS:  # written by a clock that has been set back since
+                continue
+            is_open = has_leader and span is spans[-1]
+            if begin <= last_ms and (is_open or end >= first_ms):
+                return True
+    return False

@@ -1,0 +1,48 @@
+"""Serves `cluster takeover`: the operator's statement that the servers from before a restore are lost."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.enrollment.granting import TRIAL, EarlierCluster
+from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.structs import enrollment
+from pyconsul_agent.structs.enrollment import OperatorRequest, Progress
+
+
+class Confirmation(Family):
+    """The leader serves it."""
+
+    def __init__(
+        self,
+        roll: MachineList,
+        identity_store: IdentityStore,
+        earlier: Callable[[], EarlierCluster],
+        progress: Callable[[OperatorRequest], Awaitable[Progress]],
+        log: Log,
+    ) -> None:
+        self._roll = roll
+        self._identity_store = identity_store
+        self._earlier = earlier
+        self._progress = progress
+        self._log = log
+
+    @serves(enrollment.TAKE_OVER)
+    async def take_over(self, request: OperatorRequest) -> Progress:
+        """Authorize the takeover of each machine that has no leader from now on."""
+        own = self._identity_store
+        if own.identity.is_trial:
+            raise RPCError(TRIAL)
+        if not own.trust.restored:
+            raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
+        await self._earlier().refuse_if_alive()
+        async with self._roll.changing() as trust:
+            terms = replace(trust.takeover, began=own.now, confirmed=own.now)
+            await self._roll.publish(replace(trust, takeover=terms))
+        self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
+        return await self._progress(request)

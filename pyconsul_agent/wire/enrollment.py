@@ -1,0 +1,87 @@
+"""The stored forms of enrollment's rows and of `enrollment.json`.
+
+Release 0.3.0 refuses unknown fields, and reads only the first JSON value of a text. It must go on reading what this
+release writes, during an upgrade and after a rollback. So a row holds its later fields in a second JSON value, and
+`enrollment.json`, which other programs read too, holds them in a second file. `Format` is written from format 2 on.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, TypeVar
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs.base import GoStruct
+from pyconsul_agent.structs.enrollment import FORMAT, Identity
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gojson_reader import decode, parse, scan
+
+StructT = TypeVar("StructT", bound=GoStruct)
+
+LATER_FIELDS = ("Format", "Takeover", "SignsNonce")
+
+
+class NewerFormat(DecodeError):
+    """A later release has written a format that this one cannot read."""
+
+    def __init__(self, what: str, found: int) -> None:
+        super().__init__(
+            f"{what} has format {found}, and this release reads up to format {FORMAT}: upgrade pyconsul on this machine"
+        )
+        self.found = found
+
+
+def encode_row(row: GoStruct) -> str:
+    """Return a row as system metadata holds it."""
+    fields = parse(gojson.encode(row))
+    later = {name: fields.pop(name) for name in LATER_FIELDS if name in fields}
+    return "\n".join(json.dumps(each, separators=(",", ":")) for each in (fields, later) if each)
+
+
+def decode_row(form: type[StructT], text: str) -> StructT:
+    """Read a row. Unknown later fields are skipped. Raises NewerFormat or ValueError."""
+    fields, end = scan(text)
+    later = scan(text[end:])[0] if text[end:].strip() else {}
+    if not (isinstance(fields, dict) and isinstance(later, dict)):
+        raise ValueError("a row is not a JSON object")
+    _check_format("the cluster's trust", fields | later)
+    return decode(form, fields | {name: later[name] for name in LATER_FIELDS if name in later})
+
+
+def terms_file(restored: int) -> str:
+    """Return the name of the second file of a server in the cluster that began anew with this generation."""
+    return f"enrollment.takeover-{restored}"
+
+
+def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
+    """Return the content of `enrollment.json`, and that of the `terms_file`, which is empty if none is needed."""
+    fields = parse(gojson.encode(identity))
+    trust = fields["Grant"]["Trust"]
+    terms = {"Takeover": trust.pop("Takeover"), "Recovering": fields.pop("Recovering", False)}
+    del fields["Format"], trust["Format"]
+    return _pretty(fields), _pretty(terms) if identity.grant.trust.takeover.began else b""
+
+
+def decode_identity(data: bytes, terms: bytes = b"") -> Identity:
+    """Read what `encode_identity` returns. Raises NewerFormat or ValueError."""
+    fields = parse(data)
+    _check_format("it", fields)
+    try:
+        trust = fields["Grant"]["Trust"]
+        _check_format("its trust", trust)
+        if terms:
+            later = parse(terms)
+            trust["Takeover"], fields["Recovering"] = later["Takeover"], later["Recovering"]
+    except (KeyError, TypeError):
+        raise ValueError("a field is missing") from None
+    return decode(Identity, fields)
+
+
+def _check_format(what: str, fields: Any) -> None:
+    found = fields.get("Format") if isinstance(fields, dict) else None
+    if isinstance(found, int) and found > FORMAT:
+        raise NewerFormat(what, found)
+
+
+def _pretty(fields: Any) -> bytes:
+    return (json.dumps(fields, indent=4) + "\n").encode()

@@ -1,0 +1,136 @@
+"""A captured request cannot be replayed, machines of 0.3.0 keep working, and newer formats are refused by name."""
+
+import asyncio
+import json
+
+import pytest
+
+from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.env import issuing
+from pyconsul_agent.errors import ConfigError, RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment import certificates, renewal
+from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.server.enrollment.granting import GrantService
+from pyconsul_agent.server.enrollment.rows import TRUST
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.structs.enrollment import GrantRequest
+from pyconsul_agent.structs.system import SystemMetadataEntry
+from pyconsul_agent.wire.go.gojson_reader import parse
+from tests.sim.enrollment_support import ROUTES, rotate, secrets, simulate
+from tests.sim.takeover_support import QUIET, leading, restore
+
+TRUST_OF_0_3_0 = {
+    *("Cluster", "Generation", "Datacenter", "Domain", "Begins", "Authorities", "Succession", "GossipKeys"),
+    *("Seeds", "Servers", "Removed", "Leaving", "Stage", "Removal", "Restored"),
+}
+
+
+def ask(site, server, node, name=None):
+    """Ask for a grant with the key of `node`."""
+    key = issuing.load_key(site.read(node, "enrollment.key"))
+    exchange = Exchange(site.env.net, site.env.clock, key, "server.dc1.consul")
+    known = certificates.authorities_in(site.grant(server)["Trust"]["Succession"])
+    return exchange.ask(server.ip, 8300, GrantRequest(name=name or node.name), authorities=known, wrong_clock=str)
+
+
+def as_0_3_0(patch):
+    """Make machines sign no nonce, and show no tag that says they would."""
+    request_for = certificates.request_for
+    patch.setattr(certificates, "request_for", lambda key, audience: request_for(key, audience.partition("/")[0]))
+    patch.setattr(renewal, "PROOF_TAG", "other")
+
+
+def test_a_captured_request_is_refused_on_another_connection(monkeypatch):
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        client = await site.join(await site.token())
+        client.kill()
+        captured, request_for = [], certificates.request_for
+
+        def first_request(key, audience):
+            captured.append(request_for(key, audience))
+            return captured[0]
+
+        monkeypatch.setattr(certificates, "request_for", first_request)
+        assert (await ask(site, server, client)).grant.role == "client"
+        with pytest.raises(RPCError, match="for another server or connection"):
+            await ask(site, server, client)
+
+    simulate(scenario)
+
+
+def test_the_old_proof_works_until_a_machine_uses_the_new_one_and_again_after_a_rollback(monkeypatch):
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        with monkeypatch.context() as patch:
+            as_0_3_0(patch)
+            client = await site.join(await site.token())
+            client.kill()
+        client.start()
+        await site.serving(client)
+        archive = await site.snapshot()
+        await site.ok("PUT /v1/snapshot", archive)
+        with monkeypatch.context() as patch:
+            as_0_3_0(patch)
+            assert "may be a replay" in (await ask(site, server, client)).refusal
+            assert "may be a replay" in (await ask(site, server, server, name="any")).refusal
+            client.kill()
+            client.start()
+            await asyncio.sleep(5)
+            await rotate(site, "ca")
+            await site.settled(30)
+            assert secrets(site, client) == secrets(site, server)
+
+    simulate(scenario)
+
+
+def test_a_machine_enrolls_at_a_server_that_sends_no_nonce(monkeypatch):
+    greeting = GrantService._greeting
+    monkeypatch.setattr(GrantService, "_greeting", lambda self, peer: replace(greeting(self, peer), nonce=""))
+
+    async def scenario(site):
+        await site.found(**QUIET)
+        await site.join(await site.token())
+
+    simulate(scenario)
+
+
+def test_a_restored_server_stores_nothing_that_0_3_0_refuses_to_read():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        archive = await site.snapshot()
+        server.kill()
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        stored = json.loads(site.read(new, "enrollment.json"))
+        assert set(stored) == {"Name", "Grant", "Servers", "Founding", "JoinTokens", "RestoredFrom"}
+        assert set(stored["Grant"]["Trust"]) == TRUST_OF_0_3_0
+        assert stored_identity(site.files(new), DATA_DIR).grant.trust.takeover.found_down
+        rows = {
+            row.key: parse(row.value.encode())
+            for row in new.server._core.store.tables.system_metadata.scan()
+            if row.key.startswith("pyconsul-enrollment/")
+        }
+        assert set(rows[TRUST]) == TRUST_OF_0_3_0
+        assert set(rows["pyconsul-enrollment/machine/n2"]) == {"Name", "Role", "Fingerprint", "JoinToken"}
+
+    simulate(scenario)
+
+
+def test_a_newer_format_is_refused_by_name_in_the_file_in_the_state_and_in_an_archive():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        await server.server._enrolling._rows._write("upsert", SystemMetadataEntry(key=TRUST, value='{"Format": 2}'))
+        assert "trust has format 2" in (await site.said(f"POST {ROUTES}rotation", {"Subject": "ca"}))[1]
+        archive = await site.snapshot()
+        server.kill()
+        other = site.add()
+        site.files(other).write_atomic("/archive", archive)
+        other.init_flags = {"restore": "/archive"}
+        assert "has format 2, and this release reads up to format 1" in await site.refusal(other)
+        site.files(server).write_atomic(f"{DATA_DIR}/enrollment.json", b'{"Format": 2, "Other": []}')
+        with pytest.raises(ConfigError, match=r"enrollment\.json: it has format 2.*upgrade pyconsul"):
+            stored_identity(site.files(server), DATA_DIR)
+
+    simulate(scenario)

@@ -1,0 +1,303 @@
+"""A restored or recovered server takes over machines after a real disaster, and never by accident."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.sim.cluster import DATA_DIR
+from tests.sim.backup_support import findings
+from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
+from tests.sim.takeover_support import QUIET, attempt, authority, cut_off, leading, recover, restore
+
+
+async def small(site):
+    """Return a server, its client, and a snapshot from before the key `later`."""
+    site.flags = QUIET
+    server = await site.found()
+    client = await site.join(await site.token())
+    archive = await site.snapshot()
+    await site.ok("PUT /v1/kv/later", "1")
+    return server, client, archive
+
+
+async def has_later(site, node):
+    return (await site.said("GET /v1/kv/later", at=node))[0] == 200
+
+
+@pytest.mark.parametrize("clock_s", [300, -300])
+def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clock_s):
+    async def scenario(site):
+        server, client, archive = await small(site)
+        for node in (server, client):
+            node.kill()
+        drill = site.add()
+        drill.host.wall_offset_s += clock_s
+        await leading(site, restore(site, drill, archive))
+        drill.kill()
+        for node in (server, client):
+            node.start()
+        await site.serving(server, client)
+        await asyncio.sleep(5)
+        for node in (server, client):
+            node.kill(power_loss=True)
+        site.world.power_on(server.host)
+        for node in (drill, client):
+            node.start()
+        await site.cluster.until("the drill stops", lambda: drill.exit_codes[-1:] == [REMOVED], 30)
+        assert "as n2 reports, so this server stays stopped" in await site.refusal(drill)
+        server.start()
+        await site.serving(server, client)
+        assert await has_later(site, client)
+
+    simulate(scenario)
+
+
+def test_unreachable_servers_count_as_lost_only_after_the_operator_says_so():
+    async def scenario(site):
+        server, client, archive = await small(site)
+        server.kill(power_loss=True)
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await asyncio.sleep(40)
+        assert authority(site, client) == authority(site, server)
+        assert any("run `cluster takeover`" in line for line in site.log)
+        await site.ok(f"POST {ROUTES}takeover")
+        await site.serving(client, within_s=20)
+        assert not await has_later(site, client)
+
+    simulate(scenario)
+
+
+def test_a_client_that_is_cut_off_with_a_drill_stays_with_its_cluster():
+    async def scenario(site):
+        server, client, archive = await small(site)
+        drill = site.add()
+        cut_off(site, server)
+        await leading(site, restore(site, drill, archive))
+        await asyncio.sleep(30)
+        site.world.network.heal()
+        await site.cluster.until("the drill stops", lambda: not drill.process.running, 30)
+        await site.serving(client)
+        assert await has_later(site, client)
+
+    simulate(scenario)
+
+
+def test_removing_the_servers_in_a_drill_stops_none_that_had_a_leader():
+    async def scenario(site):
+        server, client, archive = await small(site)
+        drill, admin = site.add(), site.admin
+        site.cluster.isolate(drill)
+        await leading(site, restore(site, drill, archive))
+        assert await attempt(site, drill, f"DELETE {ROUTES}machines", {"Subject": "n1"}, admin) == 200
+        await asyncio.sleep(10)
+        site.world.network.heal()
+        await site.cluster.until("the drill stops", lambda: not drill.process.running, 30)
+        await site.serving(server, client)
+        assert server.exit_codes == [] and await has_later(site, client)
+
+    simulate(scenario)
+
+
+def test_a_client_that_was_off_returns_after_the_removal_and_the_removed_server_does_not():
+    async def scenario(site):
+        server, client, archive = await small(site)
+        for node in (server, client):
+            node.kill(power_loss=True)
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await remove(site, "n1")
+        await site.settled()
+        await asyncio.sleep(60)
+        client.start()
+        await site.serving(client, within_s=25)
+        server.start()
+        await site.cluster.until("the removed server stops", lambda: server.exit_codes == [REMOVED], 30)
+        await site.serving(new, client)
+
+    simulate(scenario)
+
+
+def test_a_trial_has_the_data_and_sends_nothing_also_after_a_restart_without_the_flag(monkeypatch):
+    async def scenario(site):
+        server, client, archive = await small(site)
+        checks = [{"name": "web", "tcp": f"{server.ip}:8500", "interval": "1s"}]
+        trial, admin, reached = site.add(retry_join=[server.ip], checks=checks), site.admin, set()
+        reaches = site.world.network.reaches
+
+        def noting(source, target):
+            if source is trial.host is not target:
+                reached.add(target.name)
+            return reaches(source, target)
+
+        monkeypatch.setattr(site.world.network, "reaches", noting)
+        await leading(site, restore(site, trial, archive, trial=True))
+        trial.kill()
+        trial.init, trial.init_flags = False, {}
+        server.kill()
+        trial.start()
+        await asyncio.sleep(30)
+        assert (await trial.agent.ask("GET", "/v1/kv/up?raw", token=admin)).body == b"1"
+        assert (await trial.agent.ask("GET", "/v1/agent/checks", token=admin)).body.strip() == b"{}"
+        assert b'"trial"' in (await trial.agent.ask("GET", "/v1/status/diagnosis", token=admin)).body
+        assert trial.agent.options.resolved.http == ("127.0.0.1",)
+        assert sum("This is a trial" in line for line in site.log) == 2
+        assert reached == set() and authority(site, client) == authority(site, server)
+
+    simulate(scenario)
+
+
+def test_init_is_refused_if_retry_join_names_a_living_server():
+    async def scenario(site):
+        server = await site.found()
+        again = site.add(name="n1", retry_join=[server.ip])
+        assert "a cluster exists already, with a server at 10.0.0.1:8300" in await site.refusal(again)
+        assert not site.files(again).exists(f"{DATA_DIR}/enrollment.json")
+
+    simulate(scenario)
+
+
+def test_the_snapshot_of_a_drill_brings_its_data_to_production_and_not_its_ca():
+    async def scenario(site):
+        server, client, archive = await small(site)
+        drill, before = site.add(), authority(site, server)
+        site.cluster.isolate(drill)
+        await leading(site, restore(site, drill, archive))
+        saved = (await drill.agent.ask("GET", "/v1/snapshot", token=site.admin)).body
+        drill.kill()
+        await site.ok("PUT /v1/snapshot", saved)
+        await asyncio.sleep(10)
+        await site.serving(server, client)
+        assert authority(site, server) == authority(site, client) == before
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("role", ["server", "client"])
+def test_a_machine_that_is_younger_than_a_restored_snapshot_can_be_removed_while_it_is_off(role):
+    async def scenario(site):
+        first = await site.found(**QUIET)
+        archive = await site.snapshot()
+        young = await site.join(await site.token(role))
+        await young.leave()
+        first.kill(power_loss=True)
+        first.start()
+        await leading(site, first)
+        await site.ok("PUT /v1/snapshot", archive)
+        await remove(site, young.name)
+        await site.settled()
+        young.start()
+        await site.cluster.until("it stops", lambda: young.exit_codes[-1] == REMOVED, 30)
+
+    simulate(scenario)
+
+
+def test_a_name_that_a_restore_has_forgotten_cannot_return_after_its_removal():
+    async def scenario(site):
+        server, _, archive = await small(site)
+        young = await site.join(await site.token())
+        for node in (server, young):
+            node.kill()
+        server.host.disk.wipe()
+        await leading(site, restore(site, server, archive))
+        assert "can no longer return" in (await site.said(f"DELETE {ROUTES}machines", {"Subject": young.name}))[1]
+        young.start()
+        await site.cluster.until("it stops", lambda: young.exit_codes == [REMOVED], 30)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_servers_that_were_removed_after_a_recovery_do_not_return_together():
+    async def scenario(site):
+        left, *lost, client = await site.whole(**QUIET)
+        for node in (left, *lost):
+            node.kill(power_loss=True)
+        recover(site, left)
+        left.start()
+        await leading(site, left)
+        for node in lost:
+            await remove(site, node.name)
+            await site.settled()
+        await site.serving(client)
+        cut_off(site, *lost)
+        for node in lost:
+            node.start()
+        await site.cluster.until("they elect one", lambda: any(node.is_leader for node in lost), 20)
+        site.world.network.heal()
+        await site.cluster.until("both stop", lambda: all(node.exit_codes == [REMOVED] for node in lost), 20)
+        left.kill()
+        for node in lost:
+            assert "was removed from the cluster" in await site.refusal(node)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_recovered_server_that_missed_rotations_gets_the_clients_back():
+    async def scenario(site):
+        *lost, left, client = await site.whole(**QUIET)
+        left.kill()
+        for subject in ("ca", "gossip"):
+            await rotate(site, subject)
+            await site.settled(200)
+        for node in lost:
+            node.kill()
+        await asyncio.sleep(3)
+        recover(site, left)
+        left.start()
+        await site.serving(left, client, within_s=30)
+        lost[0].start()
+        await site.serving(lost[0])
+        assert "data-set-aside" in await findings(site, lost[0])
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_several_survivors_agree_on_one_trust_and_keep_their_data():
+    async def scenario(site):
+        site.flags = QUIET
+        servers = [await site.found()]
+        servers += [await site.join(await site.token("server")) for _ in range(4)]
+        await asyncio.sleep(15)
+        servers[4].kill()
+        await rotate(site, "ca")
+        await site.settled(200)
+        await site.ok("PUT /v1/kv/later", "1")
+        await asyncio.sleep(1)
+        for node in servers:
+            node.kill()
+        recover(site, *servers[3:])
+        for node in servers[3:]:
+            node.start()
+        await site.serving(*servers[3:], within_s=30)
+        assert await has_later(site, servers[4])
+        assert [node.exit_codes for node in servers[3:]] == [[], []]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_recovery_next_to_a_quorum_is_cancelled_or_stops_when_it_meets_the_quorum():
+    async def scenario(site):
+        *others, wrong, client = await site.whole(**QUIET)
+        wrong.kill()
+        recover(site, wrong)
+        wrong.start()
+        await site.serving(wrong)
+        assert any("The recovery is cancelled" in line for line in site.log)
+
+        wrong.kill()
+        cut_off(site, wrong, client)
+        recover(site, wrong)
+        wrong.start()
+        await leading(site, wrong)
+        await site.ok("PUT /v1/kv/later", "1", at=others[0])
+        site.world.network.heal()
+        await site.cluster.until("it stops", lambda: wrong.exit_codes == [REMOVED], 30)
+        await site.serving(*others, client)
+        assert await has_later(site, client)
+
+    simulate(scenario)
