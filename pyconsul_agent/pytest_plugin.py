@@ -11,6 +11,7 @@ import functools
 import inspect
 import os
 import sys
+import warnings
 from collections.abc import Callable, Generator, Iterator
 from itertools import pairwise
 from types import MethodType
@@ -21,6 +22,8 @@ import pytest
 from pyconsul_agent.version import CONSUL_VERSION, PRESENTABLE
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from pyconsul_agent import sync
 
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -109,8 +112,12 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         vars(session.config.option).setdefault(f"consul_{name}", session.config.getoption(f"pyconsul_{name}"))
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """See pytest."""
+    # Our extra installs pytest-asyncio, which warns about an option that a new project has had no reason to set.
+    if config.inipath is None or not _configures_pytest(config.inipath):
+        warnings.filterwarnings("ignore", 'The configuration option "asyncio_default_fixture_loop_scope" is unset')
     config.addinivalue_line("markers", "consul(**config): configuration of the agent that the fixture `consul` starts")
     config.addinivalue_line(
         "markers", "consul_cluster(servers=3, clients=0, **config): arguments of `Cluster` for `consul_cluster`"
@@ -120,6 +127,11 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE)}")
     if config.getoption(VERSION) and config.getoption(URL):
         raise pytest.UsageError(f"{_spelled(config, 'version')} cannot change the Consul at {_spelled(config, 'url')}")
+
+
+def _configures_pytest(path: Path) -> bool:
+    """Return whether the file has settings for pytest, which also takes a pyproject.toml without any as its own."""
+    return path.name != "pyproject.toml" or b"[tool.pytest" in path.read_bytes()
 
 
 def pytest_report_header(config: pytest.Config) -> str:

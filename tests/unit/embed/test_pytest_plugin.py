@@ -389,3 +389,12 @@ def test_pytest_does_not_rewrite_the_modules_of_the_installed_package(tmp_path):
         cwd=tmp_path, capture_output=True, text=True, timeout=120,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.parametrize(("project", "is_warned"), [("[project]", False), ("[tool.pytest.ini_options]", True)])
+def test_a_project_without_settings_for_pytest_gets_no_warning_from_pytest_asyncio(tmp_path, project, is_warned):
+    (tmp_path / "pyproject.toml").write_text(project)
+    command = [sys.executable, "-m", "pytest", *PLUGIN, "-p", "pytest_asyncio.plugin", "-p", "no:cacheprovider"]
+    environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
+    assert ("is unset" in done.stdout + done.stderr) == is_warned
