@@ -12,10 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.downloads import run_download
+from tests.support.programs import cache
 
 VERSIONS = ("3.14", "3.13", "3.12")
-HIDDEN = (Path.home() / ".pyenv" / "versions", Path("/opt/python"))
-"""Where interpreters lie that are not in PATH."""
+HIDDEN = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
+"""Where interpreters lie that are not in PATH. `.ci/run` installs one in the first."""
 STAMP = "pyconsul-stamp"
 """The file in an environment that says what it was made of, and then lists its files."""
 

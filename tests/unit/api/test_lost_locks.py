@@ -15,6 +15,7 @@ from pyconsul_agent.api import interrupts, locks
 from pyconsul_agent.api.interrupts import LockInterrupt, ThreadBlock
 
 PATIENCE_S = 60.0
+needs_interrupts = pytest.mark.skipif(not interrupts.CAN_INTERRUPT, reason="this Python is not interrupted")
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +60,7 @@ def work():
 # --- threads ---------------------------------------------------------------------------------------------------------
 
 
+@needs_interrupts
 def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(consul):
     with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
         try:
@@ -70,6 +72,7 @@ def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(c
     assert consul.client.sessions.all() == []
 
 
+@needs_interrupts
 def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(consul):
     with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
         try:
@@ -81,6 +84,7 @@ def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(c
     assert consul.client.sessions.all() == []
 
 
+@needs_interrupts
 def test_a_swallowed_interrupt_comes_again(consul):
     with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         try:
@@ -91,6 +95,7 @@ def test_a_swallowed_interrupt_comes_again(consul):
         work()
 
 
+@needs_interrupts
 def test_a_finalizer_runs_to_its_end_and_then_the_block_is_stopped(consul, looks):
     class Resource:
         def __del__(self):
@@ -105,6 +110,7 @@ def test_a_finalizer_runs_to_its_end_and_then_the_block_is_stopped(consul, looks
     assert ended
 
 
+@needs_interrupts
 def test_the_clean_up_after_an_interrupt_is_not_interrupted(consul, looks):
     with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         try:
@@ -123,6 +129,7 @@ def holding(client):
 
 
 @pytest.mark.parametrize("end", [next, lambda steps: steps.close()], ids=["resumed", "closed"])
+@needs_interrupts
 def test_a_generator_is_stopped_only_while_it_runs(consul, looks, end):
     steps = holding(consul.client)
     lose(next(steps))
@@ -174,6 +181,7 @@ def by_stack(lock):
 
 
 @pytest.mark.parametrize("wrap", [Wrapper, by_generator, by_stack])
+@needs_interrupts
 def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
     lock = consul.client.lock("job", interrupt=True)
     with pytest.raises(LockLost), wrap(lock):
@@ -181,6 +189,7 @@ def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
         work()
 
 
+@needs_interrupts
 def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(consul):
     def take(stack):
         return [stack.enter_context(consul.client.lock(key, interrupt=True)) for key in "ab"]
@@ -191,6 +200,7 @@ def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(
     assert consul.client.sessions.all() == []
 
 
+@needs_interrupts
 def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(consul, monkeypatch):
     """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
     reading, writing = os.pipe()
@@ -209,6 +219,7 @@ def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(con
     next(found for found in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not found)
 
 
+@needs_interrupts
 def test_a_thread_is_spared_inside_a_queue(consul, looks, monkeypatch):
     monkeypatch.setattr(interrupts, "SPARED_LOOKS_MAX", 10**6)
     lock, items = consul.client.lock("job", interrupt=True), queue.Queue()
@@ -235,6 +246,7 @@ def test_without_an_interrupt_the_loss_is_waited_for_called_back_and_logged(cons
     assert caplog.messages == ["the lock job was lost: it was released or deleted"]
 
 
+@needs_interrupts
 def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, caplog):
     lock = consul.client.lock("job", on_lost=lambda: 1 / 0, interrupt=True)
     with lock:
