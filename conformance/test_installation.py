@@ -28,7 +28,13 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.heavy
 
 PIP = ("-m", "pip", "-q", "--disable-pip-version-check", "--retries", "10")
-PROGRAMS = ("guides/embedded-agents.md", "guides/python-client.md", "guides/from-py-consul.md")
+PROGRAMS = (
+    "guides/embedded-agents.md",
+    "guides/python-client.md",
+    "guides/python-discovery.md",
+    "guides/python-locks.md",
+    "guides/from-py-consul.md",
+)
 SETTINGS = """[pytest]
 asyncio_mode = auto
 asyncio_default_fixture_loop_scope = function

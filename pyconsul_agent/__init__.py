@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.connect.service import ServiceTLS
     from pyconsul_agent.api.connection import Connection
     from pyconsul_agent.api.consul import Consul
+    from pyconsul_agent.api.discovery import Address
     from pyconsul_agent.api.durations import Duration
+    from pyconsul_agent.api.elections import Election
     from pyconsul_agent.api.errors import (
         ACLDisabled,
         APIError,
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
         LockLost,
         LockTimeout,
         NoAnswer,
+        NoInstance,
         NoLeader,
         NotFound,
         PermissionDenied,
@@ -58,6 +61,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
     from pyconsul_agent.api.kv import KV
     from pyconsul_agent.api.kv_calls import Entry
+    from pyconsul_agent.api.live_settings import LiveSettings
     from pyconsul_agent.api.locks import Lock
     from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
     from pyconsul_agent.api.operations import Awaited, Blocking
@@ -74,7 +78,6 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.web_service import WebService
     from pyconsul_agent.embed.agent import Agent
     from pyconsul_agent.embed.cluster import Cluster
-    from pyconsul_agent.embed.properties import Address
     from pyconsul_agent.embed.trace import RecordedRequest
     from pyconsul_agent.errors import ConfigError, ConsulError
     from pyconsul_agent.wire.spiffe import Identity
@@ -91,7 +94,7 @@ __all__ = [  # noqa: RUF022
     "Service", "ServiceInfo", "ServiceResolver", "ServiceTLS", "Session", "Sessions", "Snapshots", "Status", "Token",
     "TokenNotFound", "TooLarge", "TransactionFailed", "Txn", "TxnResult", "UnknownDatacenter", "WebService",
     "Change", "ChangeOptions", "Changes", "ChangesGone", "Version", "Limits", "__version__",
-    "ChangedField", "ConfigVersion", "Rollback", "RollbackStep",
+    "ChangedField", "ConfigVersion", "Rollback", "RollbackStep", "Election", "LiveSettings", "NoInstance",
 ]  # fmt: skip
 
 _NAMES = {
@@ -106,16 +109,19 @@ _NAMES = {
     "api.connect.service": "ServiceTLS",
     "api.connection": "Connection",
     "api.consul": "Consul",
+    "api.discovery": "Address",
     "api.durations": "Duration",
+    "api.elections": "Election",
     "api.errors": (
         "ACLDisabled APIError BadRequest LockConflict LockLost LockTimeout NoAnswer NoLeader NotFound "
         "PermissionDenied RateLimited RequestFailed RequestTimeout TokenNotFound TooLarge TransactionFailed "
-        "UnknownDatacenter ChangesGone"
+        "UnknownDatacenter ChangesGone NoInstance"
     ),
     "api.events": "Event Events",
     "api.health": "Health HealthCheck Instance Node ServiceInfo Status",
     "api.kv": "KV",
     "api.kv_calls": "Entry",
+    "api.live_settings": "LiveSettings",
     "api.locks": "Lock",
     "api.mesh": "CA ConfigEntries Intention Intentions Leaf Root",
     "api.operations": "Awaited Blocking",
@@ -132,7 +138,6 @@ _NAMES = {
     "api.web_service": "WebService",
     "embed.agent": "Agent",
     "embed.cluster": "Cluster",
-    "embed.properties": "Address",
     "embed.trace": "RecordedRequest",
     "errors": "ConfigError ConsulError",
     "wire.spiffe": "Identity",

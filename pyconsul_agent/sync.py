@@ -18,16 +18,32 @@ from pyconsul_agent.env.gc_pause import without_collections
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul, ServiceTLS, tls
+    from pyconsul_agent.api.elections import BlockingElection as Election
     from pyconsul_agent.api.kv import BlockingKV as KV
+    from pyconsul_agent.api.live_settings import BlockingLiveSettings as LiveSettings
     from pyconsul_agent.api.locks import BlockingLock as Lock
     from pyconsul_agent.api.registration import BlockingRegistration as Registration
     from pyconsul_agent.embed.blocking import Agent, Cluster, Service
 
-__all__ = ["KV", "Agent", "Cluster", "Consul", "Lock", "Registration", "Service", "ServiceTLS", "tls"]
+__all__ = [
+    "KV",
+    "Agent",
+    "Cluster",
+    "Consul",
+    "Election",
+    "LiveSettings",
+    "Lock",
+    "Registration",
+    "Service",
+    "ServiceTLS",
+    "tls",
+]
 
 _HOMES = {
     **{name: ("api.blocking", name) for name in ("Consul", "ServiceTLS", "tls")},
     **{name: ("embed.blocking", name) for name in ("Agent", "Cluster", "Service")},
+    "Election": ("api.elections", "BlockingElection"),
+    "LiveSettings": ("api.live_settings", "BlockingLiveSettings"),
     "KV": ("api.kv", "BlockingKV"),
     "Lock": ("api.locks", "BlockingLock"),
     "Registration": ("api.registration", "BlockingRegistration"),

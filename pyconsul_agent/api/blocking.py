@@ -13,10 +13,13 @@ from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.connection import Connection, checked_token, with_fallbacks
 from pyconsul_agent.api.directory import BlockingDirectory
+from pyconsul_agent.api.discovery import Address
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import NoAnswer
+from pyconsul_agent.api.errors import NoAnswer, PermissionDenied
 from pyconsul_agent.api.extras import dependencies
 from pyconsul_agent.api.failover import Agents, Route
+from pyconsul_agent.api.kv_calls import read_tree
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.releases import Retries
 from pyconsul_agent.api.transport import Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
@@ -112,6 +115,23 @@ class Consul(BlockingClient):
                 if not route.advance(error):
                     raise
 
+    def pick(
+        self,
+        service: str,
+        *,
+        tag: str | Sequence[str] = "",
+        dc: str = "",
+        prefer: tuple[str, int] | None = None,
+        avoid: tuple[str, int] | None = None,
+        timeout: Duration | None = None,
+    ) -> Address:
+        """Return the address of a passing instance, from the table that outlives outages. Raises NoInstance.
+
+        `prefer` is returned for as long as it is passing. `avoid` has just failed, and comes last for 10 s.
+        """
+        limit = self._timeout_s if timeout is None else timeout
+        return finish(self._directory.pick(service, tag, dc, prefer, avoid, limit))
+
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""
         from pyconsul_agent.api.for_httpx import ServiceTransport
@@ -127,11 +147,21 @@ class Consul(BlockingClient):
     def settings_source(
         self, settings: type[BaseSettings], prefix: str, **options: Unpack[ReadOptions]
     ) -> PydanticBaseSettingsSource:
-        """For `settings_customise_sources`: the keys in the folder `prefix`, read now. Raises ConsulError."""
-        from pyconsul_agent.api.for_settings import KVSettingsSource
+        """For `settings_customise_sources`: the keys in the folder `prefix`, read now. Raises ConsulError.
 
-        folder = prefix if prefix.endswith("/") or not prefix else f"{prefix}/"
-        return KVSettingsSource(settings, folder, self.kv.entries(folder, **options))
+        Logs a warning if the token may not read some of them.
+        """
+        from pyconsul_agent.api.for_settings import KVSettingsSource, SettingsKeys
+
+        keys = SettingsKeys(settings, prefix)
+        call = read_tree(keys.folder, options)
+        reply = finish(self._caller.send_call(call, call.target(), call.timeout_s))
+        entries = call.result(reply)
+        try:
+            finish(keys.check_access(self._caller, entries, reply.is_filtered, options))
+        except PermissionDenied as error:
+            LOG.warning("%s may have defaults instead of its values in Consul: %s", settings.__name__, error)
+        return KVSettingsSource(settings, keys.folder, entries)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:
         """Mutual TLS as this service, renewed from a thread: `with consul.tls("web") as tls`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
@@ -14,11 +15,13 @@ from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Follower, read_changes
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.elections import BlockingElection, Election
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.api.health import Health, Instance, read_instances
 from pyconsul_agent.api.holds import LockHold, Terms
 from pyconsul_agent.api.kv import KV, BlockingKV
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry
+from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings, S
 from pyconsul_agent.api.locks import BlockingLock, Lock
 from pyconsul_agent.api.mesh import CA, ConfigEntries, Intentions
 from pyconsul_agent.api.operations import (
@@ -221,6 +224,37 @@ class Client(AwaitedCalls):
             delete_key=delete_key,
         )  # fmt: skip
 
+    def election(
+        self,
+        name: str,
+        candidate: str = "",
+        *,
+        ttl: Duration = 15.0,
+        on_elected: Callable[[], object] | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Election:
+        """Campaign to be the one process that does a job: `async with consul.election("reports") as election`.
+
+        `candidate` is what `leader(name)` returns while this process leads; by default its host name and process ID.
+        `on_elected` and `on_lost` are called at the start and the end of each term, and may be coroutine functions.
+        """
+        return Election(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost)
+
+    def live_settings(
+        self,
+        model: type[S],
+        prefix: str,
+        *,
+        local_copy: str | os.PathLike[str] | None = None,
+        on_change: Callable[[S], object] | None = None,
+    ) -> LiveSettings[S]:
+        """Keep a pydantic model of the keys below `prefix` current: `async with consul.live_settings(...)`.
+
+        `local_copy` is a file for the last good keys, from which it starts while Consul is away. `on_change` is called
+        with each new value. Entering raises PermissionDenied, and without a copy ConfigError or RequestFailed.
+        """
+        return LiveSettings(self._caller, model, prefix, local_copy, on_change)
+
 
 class BlockingClient(BlockingCalls, blocking=True):
     """The same without asyncio. Its caller is a BlockingCaller."""
@@ -307,6 +341,35 @@ class BlockingClient(BlockingCalls, blocking=True):
             on_lost=on_lost,
             delete_key=delete_key,
         )
+
+    def election(
+        self,
+        name: str,
+        candidate: str = "",
+        *,
+        ttl: Duration = 15.0,
+        on_elected: Callable[[], object] | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> BlockingElection:
+        """Campaign to be the one process that does a job: `with consul.election("reports") as election`.
+
+        `on_elected` and `on_lost` are called in the election's thread, at the start and the end of each term.
+        """
+        return BlockingElection(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost)
+
+    def live_settings(
+        self,
+        model: type[S],
+        prefix: str,
+        *,
+        local_copy: str | os.PathLike[str] | None = None,
+        on_change: Callable[[S], object] | None = None,
+    ) -> BlockingLiveSettings[S]:
+        """Read the keys below `prefix` into a pydantic model now, and keep it current from a thread.
+
+        Raises PermissionDenied, and without a `local_copy` ConfigError or RequestFailed.
+        """
+        return BlockingLiveSettings(self._caller, model, prefix, local_copy, on_change)
 
 
 def _show_groups(kind: type[Calls[Any]], caller: Caller) -> None:

@@ -13,6 +13,7 @@ import aiohttp
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 from pyconsul_agent.api.connection import Connection, checked_token, with_fallbacks
+from pyconsul_agent.api.discovery import Address
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import NoAnswer
 from pyconsul_agent.api.failover import Agents, Route
@@ -117,6 +118,23 @@ class Consul(Client):
             except NoAnswer as error:
                 if not route.advance(error):
                     raise
+
+    async def pick(
+        self,
+        service: str,
+        *,
+        tag: str | Sequence[str] = "",
+        dc: str = "",
+        prefer: tuple[str, int] | None = None,
+        avoid: tuple[str, int] | None = None,
+        timeout: Duration | None = None,
+    ) -> Address:
+        """Return the address of a passing instance, from the table that outlives outages. Raises NoInstance.
+
+        `prefer` is returned for as long as it is passing. `avoid` has just failed, and comes last for 10 s.
+        """
+        limit = self._timeout_s if timeout is None else timeout
+        return await self._directory.pick(service, tag, dc, prefer, avoid, limit)
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
         """For `aiohttp.TCPConnector(resolver=...)`: `http://web.service.consul/` goes to a passing instance.

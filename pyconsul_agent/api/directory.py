@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import os
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Protocol, TypeVar
@@ -14,8 +14,9 @@ from weakref import WeakValueDictionary
 from pyconsul_agent.api.caller import Background, BlockingCaller, Caller
 from pyconsul_agent.api.calls import Call, Query, reading
 from pyconsul_agent.api.connection import Connection, identity_of
-from pyconsul_agent.api.discovery import NONE_PASSING, Destinations, ServiceName, service_name
-from pyconsul_agent.api.errors import PermissionDenied
+from pyconsul_agent.api.discovery import NONE_PASSING, Address, Destination, Destinations, ServiceName, service_name
+from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.errors import NoInstance, PermissionDenied
 from pyconsul_agent.api.health import instances_of, read_instances
 from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.rows import many
@@ -33,10 +34,6 @@ NEEDED = "it needs service:read and node:read"
 
 _SHARED: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
 """Clients with the same agent, credentials and owner have the same tables. Any one of them runs a table's watch."""
-
-
-class NonePassing(ConsulError):
-    """Consul shows no passing instance of the service."""
 
 
 class Stoppable(Protocol):
@@ -63,6 +60,29 @@ class Directory:
         """The passing instances behind a service's host name, at least one. Raises ConsulError."""
         name = service_name(host)
         assert name is not None, "is_service"
+        return await self._passing(name, via, timeout_s)
+
+    async def pick(
+        self,
+        service: str,
+        tag: str | Sequence[str],
+        datacenter: str,
+        prefer: Destination | None,
+        avoid: Destination | None,
+        timeout: Duration | None,
+    ) -> Address:
+        """See `Consul.pick`."""
+        tags = tuple(filter(None, [tag] if isinstance(tag, str) else tag))
+        name = ServiceName(service, tags, datacenter, "")
+        try:
+            found = await self._passing(name, "service", None if timeout is None else seconds_of(timeout))
+        except NoInstance as error:
+            raise NoInstance(f"{'.'.join([*tags, service])}: {error}") from None
+        if avoid is not None:
+            found.avoid(avoid)
+        return Address(*found.pick(prefer))
+
+    async def _passing(self, name: ServiceName, via: str, timeout_s: float | None) -> Destinations:
         end = math.inf if timeout_s is None else self._caller.now() + timeout_s
         node = await self._value(self._table("node", _read_node), end) if name.place == "local" else ""
         table = self._instances(name, via, node)
@@ -74,7 +94,7 @@ class Directory:
         if table.is_filtered:
             raise PermissionDenied(f"the token may not read its instances: {NEEDED}", HTTPStatus.FORBIDDEN)
         doubt = "" if table.is_filtered is False else f", or the token may not read it: {NEEDED}"
-        raise NonePassing(NONE_PASSING + doubt)
+        raise NoInstance(NONE_PASSING + doubt)
 
     async def _elsewhere(self, name: ServiceName, via: str, end: float) -> Destinations | None:
         """Those of the first datacenter that has some. Raises ConsulError if none has and one did not answer."""

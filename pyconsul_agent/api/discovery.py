@@ -42,6 +42,18 @@ Destination = tuple[str, int]
 """Address and port. A service without a port has 0, and takes that of the URL."""
 
 
+class Address(NamedTuple):
+    """Where something listens. As text `host:port`."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        if self.host.startswith("unix://"):
+            return self.host
+        return endpoint(self.host, self.port)
+
+
 class ServiceName(NamedTuple):
     """What a host name asks for. `place` is "local", "nearest" or empty."""
 
@@ -105,9 +117,16 @@ class Destinations:
             others = (each for each in self._all if each != first)
             yield from sorted(others, key=lambda each: random.expovariate(self._weights[each]))
 
+    def pick(self, preferred: Destination | None) -> Destination:
+        """Return the preferred instance, unless it is gone or avoided; else the first of a new order."""
+        if preferred in self._weights and boot_clock.now() >= self._avoided.get(preferred, 0):
+            return preferred
+        return next(iter(self))
+
     def avoid(self, destination: Destination) -> None:
         """Let one that took no connection come last for a while."""
-        self._avoided[destination] = boot_clock.now() + AVOIDED_S
+        if destination in self._weights:
+            self._avoided[destination] = max(boot_clock.now() + AVOIDED_S, self._avoided.get(destination, 0))
 
     def note_timeout(self, destination: Destination) -> None:
         """Count a request that got no response in time, and avoid an instance that hangs."""

@@ -100,6 +100,10 @@ class RequestTimeout(NoAnswer, TimeoutError):
     """The answer did not come in time."""
 
 
+class NoInstance(ConsulError):
+    """The service has no passing instance."""
+
+
 class LockLost(ConsulError):
     """The lock was lost while it was needed."""
 

@@ -385,9 +385,12 @@ class Hold(ABC):
     def _own_key(self, entries: list[Entry]) -> Entry | None:
         """Raises LockConflict: taking it would overwrite the value."""
         entry = next((entry for entry in entries if entry.key == self.key), None)
-        if entry is not None and entry.flags != self.flags:
+        if entry is not None and not self._is_own_kind(entry):
             raise LockConflict(f"{self.key} is a key of another use: its flags are {entry.flags}")
         return entry
+
+    def _is_own_kind(self, entry: Entry) -> bool:
+        return entry.flags == self.flags
 
     # --- what differs between a lock and a semaphore ---------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from aiohttp.resolver import ThreadedResolver
 from multidict import CIMultiDict
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.directory import Directory, NonePassing, Stoppable, Work
+from pyconsul_agent.api.directory import Directory, Stoppable, Work
 from pyconsul_agent.api.discovery import (
     ABANDONED_S,
     IDEMPOTENT,
@@ -29,6 +29,7 @@ from pyconsul_agent.api.discovery import (
     is_service,
     name_instance,
 )
+from pyconsul_agent.api.errors import NoInstance
 from pyconsul_agent.api.srv import targets
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.env.timeouts import timeout as time_limit
@@ -200,7 +201,7 @@ class ServiceResolver(AbstractResolver):
         try:
             found = await self._instances(host)
         except ConsulError as error:
-            code = socket.EAI_NONAME if isinstance(error, NonePassing) else socket.EAI_AGAIN
+            code = socket.EAI_NONAME if isinstance(error, NoInstance) else socket.EAI_AGAIN
             raise socket.gaierror(code, f"{host}: {error}") from error
         offered: list[_Offer] = []
         why = NONE_PASSING

@@ -35,6 +35,8 @@ class Watch(Generic[T]):
         self._caller = caller
         self._call = call
         self._last: object = _NOTHING
+        self.is_filtered: bool | None = False
+        """Whether ACLs have hidden a part of the last response."""
 
     async def next(self) -> T:
         """Waits out outages. Raises APIError for what no waiting can mend, RequestTimeout after the call's timeout."""
@@ -72,4 +74,5 @@ class Watch(Generic[T]):
         target = call.target(index=index, wait=wait_text(wait_s)) if index else call.target()
         limit_s = wait_s * JITTER + (CONNECT_S if left_s > WAIT_S else POLL_S)
         reply = await self._caller.send_call(call, target, limit_s)
+        self.is_filtered = reply.is_filtered
         return await self._caller.result(call, reply), reply.index if call.is_blocking else 0

@@ -23,6 +23,7 @@ class EmbeddedConsul(Consul):
         BlockingClient.__init__(self, caller)
         self._agent, self._direct = agent, caller.transport
         self._directory = Directory(caller)
+        self._timeout_s = None
 
     def __repr__(self) -> str:
         return f"<sync.Consul of {self._agent!r}>"

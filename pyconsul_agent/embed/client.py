@@ -22,6 +22,7 @@ class EmbeddedConsul(Consul):
         Client.__init__(self, caller)
         self._agent, self._direct = agent, transport
         self._directory = Directory(caller)
+        self._timeout_s = None
 
     def __repr__(self) -> str:
         return f"<Consul of {self._agent!r}>"

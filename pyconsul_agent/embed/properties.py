@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from pyconsul_agent.api.connection import Connection, from_environment
+from pyconsul_agent.api.discovery import Address as Address
 from pyconsul_agent.embed.member import Member
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import endpoint, reachable
+from pyconsul_agent.hostport import reachable
 
 UNIX = "unix://"
-
-
-class Address(NamedTuple):
-    """Where something listens. As text `host:port`."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        if self.host.startswith(UNIX):
-            return self.host
-        return endpoint(self.host, self.port)
 
 
 class AgentProperties:

@@ -96,9 +96,7 @@ async def test_the_writes_of_waiters_grow_with_their_number_and_not_with_its_squ
     await consul.kv.put("end", "")
     entries = (await consul.kv.entry("end")).index
     print(f"{waiters} waiters made {entries} entries")
-    assert (
-        entries < waiters * {"lock": 11, "semaphore": 18}[kind]
-    )  # a stampede makes over 30 for each
+    assert entries < waiters * {"lock": 11, "semaphore": 18}[kind]  # a stampede makes over 30 for each
 
 
 def test_the_delay_of_a_waiter_runs_down_only_while_the_lock_is_free():

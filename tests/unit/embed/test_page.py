@@ -8,7 +8,15 @@ import pytest
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "guides"
 PROGRAMS = [
     pytest.param(program, id=f"{page}-{number}")
-    for page in ("embedded-agents", "python-client", "history", "from-py-consul")
+    for page in (
+        "embedded-agents",
+        "python-client",
+        "python-discovery",
+        "python-settings",
+        "python-locks",
+        "history",
+        "from-py-consul",
+    )
     for number, program in enumerate(
         re.findall(r"^```python\n(.*?)^```$", (DOCS / f"{page}.md").read_text(), flags=re.MULTILINE | re.DOTALL), 1
     )

@@ -1,0 +1,205 @@
+"""Elections: one of several processes leads, and all of them keep campaigning. `election_holds` has the protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import math
+import os
+import socket
+import threading
+from collections.abc import Callable
+from typing import Self
+
+from pyconsul_agent.api.caller import Caller, finish
+from pyconsul_agent.api.calls import encoded
+from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.election_holds import ElectionHold
+from pyconsul_agent.api.errors import LockConflict, RequestFailed
+from pyconsul_agent.api.holds import Terms
+from pyconsul_agent.api.jobs import Job, call_back, check_callback
+from pyconsul_agent.api.log import LOG
+from pyconsul_agent.api.shielding import IN_FLIGHT_S, shielded
+from pyconsul_agent.api.termination import AT_SIGTERM
+from pyconsul_agent.errors import ConsulError
+
+Callback = Callable[[], object]
+
+POLL_S = 0.05
+"""How often a leader checks the clock. No timer would count the time for which the machine was suspended."""
+RETRY_S = 2.0
+"""The pause after a refusal or a failed `on_elected`, in which other candidates can take over."""
+
+
+class _Election:
+    """The campaign, for both forms."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        key: str,
+        candidate: str,
+        ttl: Duration,
+        on_elected: Callback | None,
+        on_lost: Callback | None,
+    ) -> None:
+        self.key = key
+        self._caller = caller
+        self._candidate = candidate
+        self._terms = Terms(key, seconds_of(ttl), marks_session=True, retries_release=True)
+        self._on_elected = check_callback("on_elected", on_elected, caller)
+        self._on_lost = check_callback("on_lost", on_lost, caller)
+        self._hold = self._new_hold(caller)
+        self._job: Job | None = None
+        self._pid = 0
+        self._switching = threading.Lock()
+        """Keeps a term from beginning while the election stops."""
+        self._is_in_term = self._is_stopping = False
+        self._term: ElectionHold | None = None
+        """The hold, for as long as the program may act as the leader."""
+
+    def __repr__(self) -> str:
+        return f"<Election {self.key!r} {'leader' if self.is_leader else 'not leader'}>"
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this process leads now. Makes no request, and is False in a forked child."""
+        return self.fencing_token > 0
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that is higher in each later term, whichever process leads. 0 while this one does not lead."""
+        term = self._term
+        if term is None or term.lost or self._is_stopping or self._pid != os.getpid():
+            return 0
+        return term.fencing_token
+
+    def _new_hold(self, caller: Caller) -> ElectionHold:
+        candidate = self._candidate or f"{socket.gethostname()}:{os.getpid()}"
+        return ElectionHold(caller, self.key, encoded(candidate), self._terms)
+
+    def _start(self) -> None:
+        if self._pid:
+            raise RuntimeError(f"the election {self.key} has been entered before: call `consul.election` again")
+        self._pid = os.getpid()
+        self._job = Job(f"election {self.key}", self._caller, self._campaign)
+
+    async def _campaign(self, caller: Caller) -> None:
+        last_refusal = ""
+        while not self._is_stopping:
+            hold = self._hold = self._new_hold(caller)
+            try:
+                await hold.acquire()
+            except (RequestFailed, LockConflict) as error:  # the token or the key may be fixed while we run
+                if str(error) != last_refusal:
+                    LOG.error("cannot campaign for %s, retrying in the background: %s", self.key, error)
+                last_refusal = str(error)
+                await caller.pause(RETRY_S)
+                continue
+            except ConsulError as error:
+                LOG.warning("the campaign for %s has ended: %s", self.key, error)
+                return
+            last_refusal = ""
+            with self._switching:
+                if self._is_stopping:
+                    return
+                self._is_in_term = True
+            has_worked = await self._lead(caller, hold)
+            with self._switching:
+                self._is_in_term = False
+            if not has_worked and not self._is_stopping:
+                await caller.pause(RETRY_S)
+
+    async def _lead(self, caller: Caller, hold: ElectionHold) -> bool:
+        """Run one term, and release the key only after `on_lost` has returned. Return False if `on_elected` failed."""
+        keeper = Job(f"election {self.key}: renewal", self._caller, hold.keep)
+        try:
+            LOG.info("elected for %s", self.key)
+            self._term = hold
+            has_worked = await call_back(self._on_elected, f"on_elected of the election {self.key}")
+            while has_worked and not hold.lost and not self._is_stopping:
+                await caller.pause(POLL_S)
+            self._term = None
+            if hold.lost:
+                LOG.warning("the leadership of %s was lost: %s", self.key, hold.lost)
+            await call_back(self._on_lost, f"on_lost of the election {self.key}")
+        finally:
+            self._term = None
+            keeper.stop()
+            await keeper.join(0)
+        await hold.give_up()
+        return has_worked
+
+    async def _stop(self) -> None:
+        """End the campaign. A leader finishes its term; a candidate is stopped wherever it waits."""
+        job, self._job = self._job, None
+        if job is None or self._pid != os.getpid():
+            return
+        with self._switching:
+            self._is_stopping = True
+            is_in_term = self._is_in_term
+        if is_in_term:
+            await job.join()
+            return
+        job.stop()
+        await job.join(0)
+        await self._hold.copy_for(self._caller).give_up(IN_FLIGHT_S)  # a stopped thread makes no more requests
+
+    async def _wait_until(self, is_leader: bool, timeout: Duration | None) -> bool:
+        end = self._caller.now() + (math.inf if timeout is None else seconds_of(timeout))
+        while self.is_leader != is_leader:
+            job, left_s = self._job, end - self._caller.now()
+            if is_leader and (job is None or job.is_done):
+                raise ConsulError(f"the election {self.key} is not running: use it in `with`, and keep its client open")
+            if left_s <= 0:
+                return False
+            await self._caller.pause(min(left_s, POLL_S))
+        return True
+
+
+class Election(_Election):
+    """`async with consul.election("reports") as election: ...`. Campaigns in a task until the block ends."""
+
+    async def __aenter__(self) -> Self:
+        self._start()
+        AT_SIGTERM.enter(self, asyncio.current_task())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await shielded(self._caller, self._stop())
+        finally:
+            AT_SIGTERM.leave(self)
+
+    async def wait_elected(self, timeout: Duration | None = None) -> bool:
+        """Wait until this process leads. Return False if it does not within `timeout`."""
+        return await self._wait_until(True, timeout)
+
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until this process does not lead. Return False if it still does after `timeout`."""
+        return await self._wait_until(False, timeout)
+
+
+class BlockingElection(_Election):
+    """`with consul.election("reports") as election: ...`. Campaigns in a thread until the block ends."""
+
+    def __enter__(self) -> Self:
+        self._start()
+        atexit.register(self.__exit__)  # for one that a module has entered on an `ExitStack`
+        AT_SIGTERM.enter(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        atexit.unregister(self.__exit__)
+        try:
+            finish(self._stop())
+        finally:
+            AT_SIGTERM.leave(self)
+
+    def wait_elected(self, timeout: Duration | None = None) -> bool:
+        """Wait until this process leads. Return False if it does not within `timeout`."""
+        return finish(self._wait_until(True, timeout))
+
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until this process does not lead. Return False if it still does after `timeout`."""
+        return finish(self._wait_until(False, timeout))

@@ -1,0 +1,229 @@
+"""Live settings: a pydantic model of the keys below a prefix, replaced whenever they change to something valid."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+
+from pyconsul_agent.api.caller import Caller, finish
+from pyconsul_agent.api.calls import MALFORMED, ReadOptions
+from pyconsul_agent.api.errors import RequestFailed, is_passing
+from pyconsul_agent.api.jobs import Job, call_back, check_callback
+from pyconsul_agent.api.kv_calls import Entry, read_tree
+from pyconsul_agent.api.local_copy import LocalCopy
+from pyconsul_agent.api.log import LOG
+from pyconsul_agent.api.shielding import shielded
+from pyconsul_agent.api.watching import Watch
+from pyconsul_agent.errors import ConfigError, ConsulError
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+S = TypeVar("S", bound="BaseModel")
+
+START_S = 3.0
+"""For each request of the first read."""
+AFTER_FORK_S = 1.0
+"""The same in a forked child, which has its parent's value to fall back on."""
+RETRY_S = 2.0
+"""Between reads while the token is refused. New rights change no key, so no watch would report them."""
+
+
+class _LiveSettings(Generic[S]):
+    """The reads, for both forms."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        model: type[S],
+        prefix: str,
+        local_copy: str | os.PathLike[str] | None,
+        on_change: Callable[[S], object] | None,
+    ) -> None:
+        from pyconsul_agent.api.for_settings import SettingsKeys  # it needs pydantic
+
+        self._caller = caller
+        self._keys = SettingsKeys(model, prefix)
+        self._copy = None if local_copy is None else LocalCopy(local_copy, is_durable=True)
+        self._on_change = check_callback("on_change", on_change, caller)
+        self._value: S | None = None
+        self._error: ConsulError | None = None
+        self._saved: dict[str, str] | None = None
+        self._job: Job | None = None
+
+    def __repr__(self) -> str:
+        return f"<LiveSettings {self._keys.folder!r}>"
+
+    @property
+    def value(self) -> S:
+        """The last good settings. Each change makes a new object, so keep one for the length of a request."""
+        if self._value is None:
+            raise ConsulError(f"the settings {self._keys.folder} have not been read: use them in `async with`")
+        return self._value
+
+    @property
+    def error(self) -> ConsulError | None:
+        """Why the keys in Consul were refused or could not be read at the start; None if `value` is made of them."""
+        return self._error
+
+    async def _load(self) -> None:
+        """Get the first value: from the leader, else from the local copy, else from any server.
+
+        The copy also stands in for invalid keys, so that a bad edit does not stop workers that start afterwards.
+        """
+        try:
+            await self._read({"timeout": START_S})
+        except (RequestFailed, ConfigError) as error:
+            if isinstance(error, RequestFailed) and not is_passing(error):
+                raise
+            if self._load_copy():
+                self._note(error)
+            elif isinstance(error, ConfigError):
+                raise
+            else:
+                await self._read({"timeout": START_S, "stale": True})
+
+    async def _read(self, options: ReadOptions) -> bool:
+        call = read_tree(self._keys.folder, options)
+        reply = await self._caller.send_call(call, call.target(), call.timeout_s)
+        return await self._accept(self._caller, call.result(reply), reply.is_filtered, options)
+
+    async def _accept(
+        self, caller: Caller, entries: list[Entry], is_filtered: bool | None, options: ReadOptions
+    ) -> bool:
+        """Switch to these keys, and return whether the value has changed. Raises ConsulError."""
+        await self._keys.check_access(caller, entries, is_filtered, options)
+        value = self._keys.validated(entries)
+        has_changed = value != self._value
+        if has_changed:
+            self._value = value
+        if self._error is not None:
+            LOG.info("the settings %s are current again", self._keys.folder)
+        self._error = None
+        texts = {entry.key: entry.value.decode(errors="surrogateescape") for entry in entries}
+        if self._copy is not None and texts != self._saved:
+            self._copy.save({"prefix": self._keys.folder, "keys": texts})
+            self._saved = texts
+        return has_changed
+
+    def _load_copy(self) -> bool:
+        saved = None if self._copy is None else self._copy.load()
+        if self._copy is None or saved is None:
+            return False
+        document, _ = saved
+        try:
+            if document["prefix"] != self._keys.folder:
+                raise ValueError(f"it has the keys of {document['prefix']}")
+            entries = [Entry(key, text.encode(errors="surrogateescape"), 0) for key, text in document["keys"].items()]
+            self._value = self._keys.validated(entries)
+        except (ConfigError, *MALFORMED) as error:
+            LOG.warning("cannot use the local copy %s: %s", self._copy.path, error)
+            return False
+        return True
+
+    def _note(self, error: ConsulError) -> None:
+        if str(error) != str(self._error):
+            LOG.warning("the settings %s keep their last good value: %s", self._keys.folder, error)
+        self._error = error
+
+    async def _follow(self, caller: Caller) -> None:
+        """Apply each change until the client is closed. The watch waits out outages."""
+        call, watch = read_tree(self._keys.folder, {}), None
+        while True:
+            watch = watch or Watch(caller, call)
+            try:
+                entries = await watch.next()
+                if await self._accept(caller, entries, watch.is_filtered, {"timeout": START_S}):
+                    await self._report_change()
+            except ConfigError as error:
+                self._note(error)
+            except RequestFailed as error:
+                self._note(error)
+                watch = None
+                await caller.pause(RETRY_S)
+            except ConsulError as error:
+                LOG.info("the settings %s are no longer reloaded: %s", self._keys.folder, error)
+                return
+
+    async def _report_change(self) -> None:
+        await call_back(self._on_change, f"on_change of the settings {self._keys.folder}", self._value)
+
+    def _start(self, work: Callable[[Caller], Any]) -> None:
+        self._job = Job(f"settings {self._keys.folder}", self._caller, work)
+
+    async def _stop(self) -> None:
+        job, self._job = self._job, None
+        if job is not None:
+            job.stop()
+            await job.join(0)
+
+
+class LiveSettings(_LiveSettings[S]):
+    """`async with consul.live_settings(Settings, "shop") as settings: ...`. A task reloads them during the block."""
+
+    async def __aenter__(self) -> Self:
+        if self._job is not None:
+            raise RuntimeError(f"the settings {self._keys.folder} are in use already")
+        await self._load()
+        self._start(self._follow)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await shielded(self._caller, self._stop())
+
+
+class BlockingLiveSettings(_LiveSettings[S]):
+    """`settings = consul.live_settings(Settings, "shop")`. A thread reloads them until they or their client close."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        model: type[S],
+        prefix: str,
+        local_copy: str | os.PathLike[str] | None,
+        on_change: Callable[[S], object] | None,
+    ) -> None:
+        super().__init__(caller, model, prefix, local_copy, on_change)
+        self._followers: dict[int, object] = {os.getpid(): self}
+        """By process ID. `setdefault` lets only one of several threads start the reloads, without a lock."""
+        self._is_closed = False
+        finish(self._load())
+        self._start(self._follow)
+
+    @property
+    def value(self) -> S:
+        """The last good settings. In a forked child, the first use reads them again and starts its own thread."""
+        if os.getpid() not in self._followers and not self._is_closed:
+            claim = object()
+            if self._followers.setdefault(os.getpid(), claim) is claim:
+                self._followers = {os.getpid(): claim}  # a descendant may get the ID of a process that has exited
+                self._resume_after_fork()
+        return super().value
+
+    def _resume_after_fork(self) -> None:
+        has_changed = False
+
+        async def follow(caller: Caller) -> None:
+            if has_changed:
+                await self._report_change()
+            await self._follow(caller)
+
+        try:
+            has_changed = finish(self._read({"timeout": AFTER_FORK_S}))
+        except ConsulError as error:
+            self._note(error)
+        finally:
+            self._start(follow)
+
+    def close(self) -> None:
+        """Stop reloading. `value` stays as it is."""
+        self._is_closed = True
+        if os.getpid() in self._followers:
+            finish(self._stop())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,167 @@
+"""Elections, for threads and for asyncio."""
+
+import asyncio
+import queue
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from pyconsul_agent import Consul, ConsulError, LockConflict, LockTimeout, sync
+from pyconsul_agent.api import elections, holds
+from pyconsul_agent.api.caller import BlockingCaller, finish
+from pyconsul_agent.api.election_holds import ElectionHold
+from pyconsul_agent.api.holds import Terms
+from tests.support.waiting import PATIENCE_S, wait_for
+
+KEY = "service/jobs/leader"
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    monkeypatch.setattr(elections, "POLL_S", 0.005)
+    monkeypatch.setattr(elections, "RETRY_S", 0.01)
+    monkeypatch.setattr(holds, "DELAYED_S", 0.01)
+
+
+@pytest.fixture
+def client(consul):
+    with sync.Consul(consul.url) as client:
+        yield client
+
+
+def test_the_next_leader_is_elected_only_after_on_lost_has_returned(client):
+    def stop_working():
+        seen.append((first.is_leader, client.leader("jobs")))
+
+    seen = []
+    first = client.election("jobs", "a", on_lost=stop_working).__enter__()
+    assert first.wait_elected(PATIENCE_S)
+    token = first.fencing_token
+    with client.election("jobs", "b") as second:
+        assert not second.wait_elected(0.05) and second.fencing_token == 0
+        first.__exit__()
+        assert second.wait_elected(PATIENCE_S) and second.fencing_token > token
+    assert seen == [(False, "a")]
+    assert (client.leader("jobs"), client.sessions.all()) == (None, [])
+
+
+def test_a_leader_whose_session_ends_stops_and_is_elected_again_without_a_delay(client):
+    events = queue.SimpleQueue()
+    with client.election("jobs", ttl=60, on_elected=lambda: events.put("elected"), on_lost=lambda: events.put("lost")):
+        assert events.get(timeout=PATIENCE_S) == "elected"
+        client.sessions.destroy(client.kv.entry(KEY).session)
+        assert [events.get(timeout=30) for _ in range(2)] == ["lost", "elected"]
+
+
+class Clocked(BlockingCaller):
+    time = 0.0
+
+    def now(self):
+        return self.time
+
+
+def try_once(caller, hold):
+    return finish(hold._attempt(0)) is None
+
+
+def test_others_wait_for_the_delay_of_a_leader_that_may_still_be_working(consul):
+    caller = Clocked(consul)
+    old, new = ElectionHold(caller, KEY, b"", Terms("old", ttl_s=40)), ElectionHold(caller, KEY, b"", Terms("new"))
+    finish(old.acquire())
+    caller.time = 100
+    consul.client.sessions.destroy(old.session)
+    for caller.time in (100, 139.9):
+        assert not try_once(caller, new)
+    caller.time = 140
+    assert try_once(caller, new)
+
+
+def test_a_term_between_a_candidates_read_and_its_write_is_noticed(consul):
+    caller = Clocked(consul)
+    slow, quick = (ElectionHold(caller, KEY, b"", Terms(name)) for name in ("slow", "quick"))
+    finish(slow._open())
+    finish(quick.acquire())
+    consul.client.sessions.destroy(quick.session)
+    finish(slow._try([]))
+    assert not consul.kv.entry(KEY).session
+
+
+def test_an_election_waits_for_a_lock_and_a_lock_refuses_an_election(client):
+    lock = client.leading("jobs", "old", interrupt=False)
+    lock.acquire()
+    with client.election("jobs", "new") as election:
+        assert not election.wait_elected(0.05)
+        lock.release()
+        assert election.wait_elected(PATIENCE_S)
+        with pytest.raises(LockConflict):
+            lock.acquire()
+    with lock, pytest.raises(LockTimeout):
+        client.leading("jobs", "other", timeout=0, interrupt=False).acquire()
+
+
+def test_a_candidate_that_stops_leaves_no_session(client):
+    with client.election("jobs") as leader:
+        assert leader.wait_elected(PATIENCE_S)
+        with client.election("jobs") as candidate:
+            wait_for(lambda: candidate._hold.session, "its session")
+        assert len(client.sessions.all()) == 1
+        with pytest.raises(ConsulError, match="not running"):
+            candidate.wait_elected()
+
+
+def test_a_leader_whose_on_elected_fails_steps_down(client, caplog):
+    has_lost = threading.Event()
+    with client.election("jobs", on_elected=lambda: 1 / 0, on_lost=has_lost.set):
+        assert has_lost.wait(PATIENCE_S)
+    assert "on_elected of the election service/jobs/leader has failed" in caplog.messages
+
+
+def test_a_key_of_another_use_is_logged_once_and_can_be_removed(client, caplog):
+    client.kv.put(KEY, "precious")
+    with client.election("jobs") as election:
+        wait_for(lambda: caplog.messages, "the error")
+        assert not election.wait_elected(0.1) and client.kv.get(KEY) == "precious"
+        client.kv.delete(KEY)
+        assert election.wait_elected(PATIENCE_S)
+    assert len(caplog.messages) == 1
+
+
+def test_a_callback_that_would_never_be_awaited_is_refused(client):
+    with pytest.raises(TypeError, match="plain function"):
+        client.election("jobs", on_lost=asyncio.sleep)
+
+
+async def test_a_task_campaigns_from_before_consul_starts_and_awaits_its_callbacks(consul):
+    async def note():
+        await asyncio.sleep(0)
+        seen.append(election.is_leader)
+
+    seen = []
+    await consul.kill()
+    async with Consul(consul.url) as client:
+        async with client.election("jobs", on_elected=note, on_lost=note) as election:
+            await consul.restart()
+            assert await election.wait_elected(PATIENCE_S) and not await election.wait_lost(0.02)
+            async with client.election("jobs") as other:
+                assert not await other.wait_elected(0.05)
+        assert (seen, await client.sessions.all()) == ([True, False], [])
+
+
+TERMINATED = """
+import signal, sys, time
+from pyconsul_agent import sync
+with sync.Consul(sys.argv[1]).election("jobs", on_lost=lambda: print("stopped", flush=True)) as election:
+    election.wait_elected()
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(60)
+"""
+
+
+@pytest.mark.process
+def test_sigterm_ends_the_term(consul):
+    done = subprocess.run([sys.executable, "-c", TERMINATED, consul.url], capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr, done.returncode) == ("stopped\n", "", -signal.SIGTERM)
+    assert consul.kv.entry(KEY).flags == holds.LOCK_FLAGS

@@ -1,0 +1,159 @@
+"""Live settings, for threads and for asyncio."""
+
+import asyncio
+import queue
+import subprocess
+import sys
+
+import pytest
+from pydantic import BaseModel
+from pydantic_settings import BaseSettings
+
+from pyconsul_agent import ConfigError, Consul, ConsulError, NoAnswer, PermissionDenied, sync
+from pyconsul_agent.api import live_settings
+from tests.support.waiting import PATIENCE_S, wait_for
+
+ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT_TOKEN}}
+READ = 'key_prefix "shop/" { policy = "read" }'
+
+
+class Database(BaseModel):
+    host: str = "localhost"
+    password: str = ""
+
+
+class Shop(BaseModel):
+    capacity: int = 1
+    database: Database = Database()
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    monkeypatch.setattr(live_settings, "START_S", PATIENCE_S)
+    monkeypatch.setattr(live_settings, "RETRY_S", 0.01)
+
+
+@pytest.fixture
+def client(consul):
+    with sync.Consul(consul.url) as client:
+        yield client
+
+
+def test_an_invalid_value_is_logged_without_its_text_and_the_last_good_one_stays(client, caplog):
+    changes = queue.SimpleQueue()
+    client.kv.put("shop/database/host", "db")
+    with client.live_settings(Shop, "shop", on_change=changes.put) as settings:
+        assert settings.value == Shop(database=Database(host="db"))
+        client.kv.put("shop/capacity", "s3cret")
+        assert "shop/capacity" in str(wait_for(lambda: settings.error, "the error"))
+        assert settings.value.capacity == 1 and "s3cret" not in caplog.text
+        client.kv.put("shop/capacity", "2")
+        assert changes.get(timeout=PATIENCE_S) is settings.value
+        assert (settings.value.capacity, settings.error, changes.empty()) == (2, None, True)
+
+
+def test_keys_win_over_the_environment_which_wins_over_defaults(client, monkeypatch):
+    class Settings(BaseSettings, env_prefix="SHOP_"):
+        color: str = "default"
+        size: str = "default"
+
+    monkeypatch.setenv("SHOP_COLOR", "environment")
+    monkeypatch.setenv("SHOP_SIZE", "environment")
+    client.kv.put("shop/color", "key")
+    assert client.live_settings(Settings, "shop").value.model_dump() == {"color": "key", "size": "environment"}
+
+
+def test_the_local_copy_stands_in_for_consul_and_for_invalid_keys(consul, client, tmp_path):
+    copy = tmp_path / "new" / "settings.json"
+    client.kv.put("shop/capacity", "2")
+    client.live_settings(Shop, "shop", local_copy=copy).close()
+    assert copy.stat().st_mode & 0o777 == 0o600
+    client.kv.put("shop/capacity", "many")
+    with pytest.raises(ConfigError, match="shop/capacity"):
+        client.live_settings(Shop, "shop")
+    with client.live_settings(Shop, "shop", local_copy=copy) as settings:
+        assert settings.value.capacity == 2
+    consul.kill()
+    with client.live_settings(Shop, "shop", local_copy=copy) as settings:
+        assert settings.value.capacity == 2 and isinstance(settings.error, NoAnswer)
+        consul.restart()
+        client.kv.put("shop/capacity", "3")
+        wait_for(lambda: settings.value.capacity == 3, "the new value")
+
+
+@pytest.mark.parametrize("text", [None, "", "[]", '{"prefix": "other/", "keys": {}}', '{"prefix": "shop/", "keys": 1}'])
+def test_without_consul_and_a_usable_copy_there_are_no_settings(consul, client, tmp_path, text):
+    if text is not None:
+        (tmp_path / "copy").write_text(text)
+    consul.kill()
+    with pytest.raises(NoAnswer):
+        client.live_settings(Shop, "shop", local_copy=tmp_path / "copy")
+
+
+def token_with(agent, rules):
+    policy = agent.client.acl.create_policy("shop", rules)
+    return agent.client.acl.create_token(policies=[policy.name])
+
+
+@pytest.mark.parametrize("version", ["1.10.11", "1.16.4"])
+@pytest.mark.parametrize("rules", ["", READ + 'key "shop/database/password" { policy = "deny" }'])
+def test_keys_that_the_token_may_not_read_are_an_error(version, rules, caplog):
+    class Settings(BaseSettings):
+        database: Database = Database()
+
+    with sync.Agent(acl=ACL, present_version=version) as agent:
+        agent.kv.put("shop/database/host", "db")
+        agent.kv.put("shop/database/password", "secret")
+        with sync.Consul(agent.url, token=token_with(agent, rules).secret) as client:
+            with pytest.raises(PermissionDenied, match="may not read"):
+                client.live_settings(Shop, "shop")
+            client.settings_source(Settings, "shop")
+    assert "Settings may have defaults instead of its values" in caplog.text
+
+
+@pytest.mark.consul(acl=ACL)
+def test_rights_that_are_taken_away_leave_the_last_value(consul):
+    consul.kv.put("shop/capacity", "2")
+    token = token_with(consul, READ)
+    with sync.Consul(consul.url, token=token.secret) as client, client.live_settings(Shop, "shop") as settings:
+        consul.client.acl.delete_policy(token.policies[0].id)
+        consul.kv.put("shop/capacity", "3")
+        wait_for(lambda: consul.kv.put("shop/other", str(id(object()))) and settings.error, "the error")
+        assert isinstance(settings.error, PermissionDenied) and settings.value.capacity in (2, 3)
+
+
+async def test_a_task_reloads_them_and_awaits_on_change(consul):
+    changes = asyncio.Queue()
+    async with Consul(consul.url) as client:
+        settings = client.live_settings(Shop, "shop", on_change=changes.put)
+        with pytest.raises(ConsulError, match="async with"):
+            assert settings.value
+        async with settings:
+            await client.kv.put("shop/capacity", "2")
+            assert (await changes.get()).capacity == settings.value.capacity == 2
+
+
+FORK = """
+import os, sys, time
+from pydantic import BaseModel
+from pyconsul_agent import sync
+class Shop(BaseModel):
+    capacity: int = 1
+consul = sync.Consul(sys.argv[1])
+settings = consul.live_settings(Shop, "shop")
+if os.fork() == 0:
+    for number in (2, 3):
+        consul.kv.put("shop/capacity", str(number))
+        end = time.monotonic() + 30
+        while settings.value.capacity != number and time.monotonic() < end:
+            time.sleep(0.01)
+        print(settings.value.capacity, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_forked_child_follows_changes(consul):
+    done = subprocess.run([sys.executable, "-c", FORK, consul.url], capture_output=True, text=True, timeout=PATIENCE_S)
+    assert done.stdout == "2\n3\n", done.stderr
