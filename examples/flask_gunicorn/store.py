@@ -5,40 +5,43 @@ PORT=8000 gunicorn --preload --workers 2 --bind 127.0.0.1:8000 'store:shop()'
 """
 
 import os
+from pathlib import Path
 
 import requests
 from flask import Flask
 from pydantic_settings import BaseSettings
 
-from pyconsul_agent import LockLost, LockTimeout, TransactionFailed, Txn, WebService, sync
+from pyconsul_agent import LockLost, LockTimeout, TransactionFailed, Txn, WebService
 
 
 class Settings(BaseSettings, env_prefix="STORE_"):
-    """From the environment, else from the keys below `store/settings`."""
+    """From the keys below `store/settings`, else from the environment."""
 
     currency: str = "EUR"
     capacity: int = 100
     patience_s: float = 10.0
 
-    @classmethod
-    def settings_customise_sources(cls, settings_cls, init_settings, env_settings, **_):
-        with sync.Consul() as consul:
-            return init_settings, env_settings, consul.settings_source(settings_cls, "store/settings")
-
 
 def started(name):
+    """Return the client, the live settings and the application. A worker can start while Consul is away."""
     service = WebService(name, address=os.environ.get("HOST", "127.0.0.1"), port=int(os.environ["PORT"]))
-    return service, service.wsgi(Flask(name))
+    application = service.wsgi(Flask(name))
+    local_copy = Path.home() / ".cache" / "store" / "settings.json"
+    consul = service.sync_consul
+    return consul, consul.live_settings(Settings, "store/settings", local_copy=local_copy), application
 
 
 def stock():
-    settings = Settings()
-    service, application = started("stock")
+    consul, live, application = started("stock")
+
+    @application.get("/capacity")
+    def capacity():
+        return {"capacity": live.value.capacity}
 
     @application.put("/reservations/<int:order>")
     def reserve(order):
         """Idempotent, so that a caller may repeat it at another instance."""
-        consul, key = service.consul, f"store/reservations/{order}"
+        settings, key = live.value, f"store/reservations/{order}"
         # No interrupt is needed: the transaction fails if the lock has been lost.
         with consul.lock("store/lock", timeout=settings.patience_s, interrupt=False) as lock:
             reserved = {*consul.kv.keys("store/reservations/"), key}
@@ -57,10 +60,15 @@ def stock():
 
 
 def shop():
-    settings = Settings()
-    service, application = started("shop")
+    consul, live, application = started("shop")
     session = requests.Session()
-    session.mount("http://", service.consul.requests_adapter())
+    session.mount("http://", consul.requests_adapter())
+
+    @application.get("/offer")
+    def offer():
+        """Needs no request to Consul, so it works through an outage."""
+        response = session.get("http://stock.service.consul/capacity", timeout=(2, 30))
+        return {**response.json(), "currency": live.value.currency}, response.status_code
 
     @application.post("/orders/<int:order>")
     def buy(order):
@@ -69,6 +77,6 @@ def shop():
         except requests.RequestException as error:
             application.logger.warning("no stock: %s", error)
             return {"error": "no stock answers"}, 503
-        return {**answer.json(), "currency": settings.currency}, answer.status_code
+        return {**answer.json(), "currency": live.value.currency}, answer.status_code
 
     return application

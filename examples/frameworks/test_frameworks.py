@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import pytest
@@ -36,7 +37,7 @@ async def first_answer(client, server):
 
 @pytest.mark.parametrize("command", SERVERS)
 async def test_it_is_in_the_catalog_while_it_runs(command, consul, consul_env, tmp_path):
-    await consul.kv.put("color", "blue")
+    await consul.kv.put("web/color", "blue")
     with socket.create_server((consul.http.host, 0)) as free:
         host, port = free.getsockname()
     words = [sys.executable, "-m", *command.format(host=host, port=port).split()]
@@ -51,16 +52,21 @@ async def test_it_is_in_the_catalog_while_it_runs(command, consul, consul_env, t
     assert (await consul.send("GET", "/v1/agent/services")).json() == {}
 
 
-def test_djangos_test_client_needs_no_server(consul, consul_env, monkeypatch):
+def test_djangos_test_client_needs_no_server(consul, consul_env, monkeypatch, tmp_path):
     import django.test
 
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.syspath_prepend(Path(__file__).parent)
     from with_django import service
 
+    def get():
+        response: Any = django.test.Client().get("/")
+        return response.json()
+
     django.setup()
-    consul.kv.put("color", "blue")
+    consul.kv.put("web/color", "blue")
     with closing(service):
-        assert django.test.Client().get("/").json() == {"color": "blue"}
+        assert get() == {"color": "blue"}
         with service.running():
-            assert django.test.Client().get("/").json() == {"color": "blue"}
-            assert list(service.consul.agent.services()) == ["web-8000"]
+            assert get() == {"color": "blue"}
+            assert list(service.sync_consul.agent.services()) == ["web-8000"]

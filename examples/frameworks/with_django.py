@@ -1,5 +1,6 @@
 """Django in the catalog: `gunicorn 'with_django:wsgi()'` or `uvicorn --factory with_django:asgi`."""
 
+import functools
 import os
 
 from django.conf import settings
@@ -7,6 +8,7 @@ from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
 from django.http import JsonResponse
 from django.urls import path
+from web_settings import LOCAL_COPY, Settings
 
 from pyconsul_agent import WebService
 
@@ -14,13 +16,14 @@ settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["localhost", "testserve
 service = WebService("web", port=int(os.environ.get("PORT", "8000")))
 
 
+@functools.cache
+def live_settings():
+    """Read at the first use, so that a test can import this module before it names its Consul."""
+    return service.sync_consul.live_settings(Settings, "web", local_copy=LOCAL_COPY)
+
+
 def color(request):
-    """Under WSGI, and under Django's test client, `service.consul` blocks."""
-    return JsonResponse({"color": service.consul.kv.get("color")})
-
-
-async def awaited_color(request):
-    return JsonResponse({"color": await service.consul.kv.get("color")})
+    return JsonResponse({"color": live_settings().value.color})
 
 
 urlpatterns = [path("", color)]
@@ -28,10 +31,11 @@ urlpatterns = [path("", color)]
 
 def wsgi():
     """What a project's wsgi.py calls `application`."""
+    live_settings()
     return service.wsgi(get_wsgi_application())
 
 
 def asgi():
     """What a project's asgi.py calls `application`."""
-    urlpatterns[:] = [path("", awaited_color)]
+    live_settings()
     return service.asgi(get_asgi_application())

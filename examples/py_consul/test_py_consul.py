@@ -2,6 +2,7 @@
 
 import base64
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 from consul import Check, Consul
@@ -9,7 +10,7 @@ from consul import Check, Consul
 
 @pytest.fixture
 def client(consul_env):
-    client = Consul()
+    client: Any = Consul()
     yield client
     client.http.session.close()
 

@@ -1,0 +1,1 @@
+"""The example applications and recipes, under real servers and through faults."""

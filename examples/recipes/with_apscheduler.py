@@ -1,0 +1,42 @@
+"""APScheduler on one host at a time. Run `python with_apscheduler.py` on every host."""
+
+import os
+import threading
+import time
+
+from apscheduler.schedulers.background import BackgroundScheduler
+
+from pyconsul_agent import sync
+
+
+def report(election: sync.Election) -> None:
+    """A job. A real one would pass the fencing token to the store that it writes to."""
+    token = election.fencing_token
+    if not token:  # the term has ended since the job was queued
+        return
+    began = time.time()
+    time.sleep(0.2)
+    print(f"report pid={os.getpid()} token={token} began={began} ended={time.time()}", flush=True)
+
+
+class Jobs:
+    """Runs a scheduler for each term."""
+
+    def __init__(self, consul: sync.Consul) -> None:
+        self.scheduler = BackgroundScheduler()
+        self.election = consul.election("reports", on_elected=self.start, on_lost=self.stop)
+
+    def start(self) -> None:
+        self.scheduler = BackgroundScheduler()  # one that was shut down cannot run jobs again
+        self.scheduler.add_job(report, "interval", seconds=0.25, args=[self.election])
+        self.scheduler.start()
+
+    def stop(self) -> None:
+        """Wait for running jobs. The election lets another host take over only after this has returned."""
+        if self.scheduler.running:
+            self.scheduler.shutdown(wait=True)
+
+
+if __name__ == "__main__":
+    with sync.Consul() as consul, Jobs(consul).election:
+        threading.Event().wait()
