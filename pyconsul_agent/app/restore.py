@@ -167,6 +167,8 @@ def set_aside(files: Files, data_dir: str) -> str:
     files.sync_dir(data_dir)
     if files.exists(f"{data_dir}/raft"):
         files.rename(f"{data_dir}/raft", f"{folder}/raft")
+    if files.exists(f"{data_dir}/{RESTORE_FILE}"):  # this server was restored itself, and now calls nobody
+        files.remove(f"{data_dir}/{RESTORE_FILE}")
     files.sync_dir(folder)
     files.sync_dir(data_dir)
     files.rename(f"{data_dir}/{NEXT_FILE}", f"{data_dir}/{IDENTITY_FILE}")
