@@ -23,7 +23,7 @@ PAUSE_S = 0.25
 AFTER_SIGTERM_S = 2.0
 AFTER_RETURN_S = 5.0
 GUNICORN = "-m gunicorn --max-requests=20 --timeout=90 --bind={host}:{port}"
-UVICORN = "-m uvicorn --limit-max-requests=20 --timeout-worker-healthcheck=90 --host={host} --port={port} --workers=2"
+UVICORN = "-m uvicorn --limit-max-requests=20 --host={host} --port={port} --workers=2"
 
 
 class Server(NamedTuple):
@@ -63,6 +63,9 @@ def test_no_web_server_exits_and_no_request_fails(site):
             except OSError as error:
                 outcomes.append((server.name, repr(error)))
 
+    def failing_checks():
+        return site.admin.send("GET", "/v1/health/state/critical").json()
+
     def are_passing():
         found = [each.port for name in ("stock", "shop", "web") for each in site.admin.instances(name)]
         return sorted(found) == sorted(ports.values())
@@ -82,7 +85,7 @@ def test_no_web_server_exits_and_no_request_fails(site):
         try:
             wait_for(lambda: len({name for name, _ in outcomes}) == len(called), "the first requests")
             for fault, returned in site.faults():
-                wait_for(are_passing, f"the registrations after the {fault}")
+                wait_for(are_passing, f"the registrations after the {fault}", detail=failing_checks)
                 print(f"{fault}: all passing after {time.time() - returned:.1f} s, {len(outcomes)} requests so far")
             for key in ("web/color", "store/settings/currency"):
                 site.admin.kv.put(key, "changed")

@@ -118,6 +118,9 @@ class _Registered:
                     await self._register(self._caller, START_S)
                 else:
                     self._note_failure(error)
+                    return
+            # An existing entry keeps its status and may be critical. This worker may be replaced before it renews.
+            await self._renew(self._caller, START_S)
         except RequestFailed as error:
             if not is_passing(error):
                 raise

@@ -111,6 +111,13 @@ async def test_a_replaced_worker_leaves_the_entry_and_its_instances_to_the_next(
     assert not list(tmp_path.glob("pyconsul-*.lock*"))
 
 
+def test_a_new_worker_revives_an_expired_entry_at_its_start(consul):
+    with WebService("web", url=consul.url, ttl="1h").running():
+        consul.client.agent.update_check("service:web", "critical", "TTL expired")
+        with WebService("web", url=consul.url, ttl="1h").running():
+            assert consul.client.agent.health("web").status == "passing"
+
+
 async def test_a_def_handler_has_a_blocking_client_with_the_services_timeout(consul):
     with closing(WebService("web", url=consul.url, timeout=42)) as service:
         async with service.lifespan():
