@@ -125,6 +125,8 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
             server.power_off()
         new = enrolled.lan.add("s4", "10.0.0.4")
         assert "KVS" in page.run("snapshot inspect", new)
+        page.run("kv export -backup", new)
+        assert '"web/color"' in new.path("web.json").read_text()
         assert "web/" in restoring.run("-trial", new)
         restoring.run("install -init -restore", new)
         assert "have not returned: s1, s2, s3." in restoring.run("cluster takeover", new)

@@ -23,7 +23,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.errors import ConsulError
 
 PATH = "/v1/changes"
-Kind = Literal["kv", "node", "service", "check", "config", "acl"]
+Kind = Literal["kv", "node", "service", "check", "config", "acl", "restore"]
 UNKNOWN = "unknown"
 """The actor of a change of which the journal does not know who made it."""
 _NARROWING = ("op", "actor", "since", "until")
@@ -32,7 +32,7 @@ _NARROWING = ("op", "actor", "since", "until")
 
 class _Selectors(TypedDict, total=False):
     kind: Kind | Sequence[Kind]
-    """Only changes of these kinds; by default all but `config` and `acl`."""
+    """Only changes of these kinds; by default all but `config` and `acl`, and `restore` only without an index."""
     key: str
     """Only those of this key."""
     prefix: str

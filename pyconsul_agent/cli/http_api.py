@@ -107,6 +107,12 @@ class API:
         """The body of the answer. Raises APIError, also for any status but 200."""
         return expect_ok(self.reply(call, file)).body
 
+    def upload(self, call: Call[Any], file: Readable) -> Callable[[str], str | None]:
+        """Send a body of any size, and return the response's headers by name. Raises APIError as `body` does."""
+        with self._exchange(call, file) as answer:
+            expect_ok(reply_of(answer.status, answer.getheader, answer.read()))
+            return answer.getheader
+
     def json(self, call: Call[Any], *, absent: int = 0) -> Any:
         """The same, decoded; None if the status is `absent`."""
         reply = self.reply(call)

@@ -17,10 +17,13 @@ DOUBT_S = 60.0
 """A clock that is further ahead than this is logged."""
 JUMP_HOLD_S = 600.0
 """So long a clock must stay where it has jumped to, before it is believed."""
+SHORT_OUTAGE_S = 3600.0
 
 
 def server_clocks(lan: GossipPool) -> list[float | None]:
     """By how many seconds each other living server's clock is ahead; None for one that has not told yet."""
+    if not lan.has_started:  # there may be other servers
+        return [None]
     own, heard = lan.local_member().name, lan.reports.heard
     servers = (each for each in lan.members() if each.tags.get("role") == ROLE_SERVER and each.name != own)
     names = [each.name for each in servers if each.status is MemberStatus.ALIVE and release_of(each)]
@@ -58,6 +61,13 @@ class AgreedTime:
     def estimate_s(self) -> int:
         """Return `estimate_ns` in seconds."""
         return self.estimate_ns() // 10**9
+
+    def now_ns_after(self, last_run_ns: int) -> int:
+        """Return `now_ns`. While that is unconfirmed, assume at most a short outage since that time."""
+        now_ns = self.now_ns()
+        if not self.is_unconfirmed:
+            return now_ns
+        return min(now_ns, last_run_ns + round((self._clock.monotonic() - self._started_at + SHORT_OUTAGE_S) * 1e9))
 
     def certain_s(self) -> int:
         """Return `now_ns` in seconds, or 0 while it is unconfirmed. For work that cannot be undone and can wait."""

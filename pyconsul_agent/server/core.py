@@ -113,7 +113,7 @@ def make_core(
         machine=machine,
         raft=raft,
         agreed_time=agreed_time,
-        history=JournalLifecycle(config, env, machine, raft, ask, log.named("history")),
+        history=JournalLifecycle(config, env, machine, raft, ask, log.named("history"), agreed_time),
         dialer=dialer,
         pool=pool,
         lan=lan,

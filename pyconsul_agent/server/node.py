@@ -46,6 +46,7 @@ from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
+from pyconsul_agent.server.restore_record import RestoreRecord
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
 from pyconsul_agent.structs.methods import Method
@@ -159,6 +160,7 @@ class ServerNode(ServerDelegate):
             wall_ns=env.clock.wall_ns, consistent=consistency.prove, reassert=self._leader.reassert,
             admit=lambda secret: admit("snapshot", SNAPSHOT, secret), log=log,
             restored_behind=core.history.restored_behind,
+            around_restore=RestoreRecord(core, self._access.tokens, self._enrolling, consistency.prove).around,
         )  # fmt: skip
 
     def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:

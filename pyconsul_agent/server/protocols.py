@@ -149,6 +149,9 @@ class ServerEnrollment(Protocol):
     def lifetimes(self) -> Iterable[Lifetime]:
         """Those of the credentials that it has issued."""
 
+    async def save_before_restore(self) -> str:
+        """Save an encrypted backup, and return its path. Raises OSError and ConsulError."""
+
     async def establish(self) -> None:
         """What a new leader writes before it answers."""
 

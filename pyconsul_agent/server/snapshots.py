@@ -7,6 +7,7 @@ An archive is judged to its last byte, and its state kept in a scratch file, bef
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Protocol
 
 from pyconsul_agent.env.base import Worker
@@ -31,6 +32,8 @@ FEED_BYTES = 16 * 1024
 NANOSECONDS_PER_SECOND = 1_000_000_000
 
 Remote = Callable[[ServerAddress, SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
+AroundRestore = Callable[[SnapshotRequest, SnapshotMeta], AbstractAsyncContextManager[str]]
+"""Wraps a restore, and provides the name of the backup of the replaced state."""
 
 
 class RestorableRaft(Protocol):
@@ -71,7 +74,9 @@ class Snapshots:
         admit: Callable[[str], Awaitable[None]],
         log: Log,
         restored_behind: Callable[[SnapshotMeta], int] = lambda saved: saved.index,
+        around_restore: AroundRestore = lambda request, meta: nullcontext(""),
     ) -> None:
+        self._around_restore = around_restore
         self._restored_behind = restored_behind
         self._raft = raft
         self._leadership = leadership
@@ -102,7 +107,7 @@ class Snapshots:
         if request.op == RESTORE:
             if request.allow_stale:
                 raise RPCError("stale not allowed for restore")
-            return await self._restore(archive, request.token)
+            return await self._restore(archive, request)
         raise RPCError(f"unrecognized snapshot op {go_character(request.op)}")
 
     async def _elsewhere(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
@@ -152,7 +157,7 @@ class Snapshots:
 
     # --- restore ----------------------------------------------------------------------------------------------
 
-    async def _restore(self, archive: Archive, secret: str) -> SnapshotAnswer:
+    async def _restore(self, archive: Archive, request: SnapshotRequest) -> SnapshotAnswer:
         if self._restoring:
             raise RPCError("a snapshot is being restored already")
         self._restoring = True
@@ -160,13 +165,14 @@ class Snapshots:
             scratch = self._raft.scratch()
             try:
                 meta = await self._judged(archive, scratch)
-                await self._admit(secret)  # the upload takes as long as its sender likes
-                await self._put_in_place(scratch, meta)
+                await self._admit(request.token)  # the upload takes as long as its sender likes
+                async with self._around_restore(request, meta) as backup:
+                    await self._put_in_place(scratch, meta)
             finally:
                 await scratch.abort()
         finally:
             self._restoring = False
-        return SnapshotAnswer(SnapshotResponse(), nothing())
+        return SnapshotAnswer(SnapshotResponse(backup=backup), nothing())
 
     async def _judged(self, archive: Archive, scratch: SnapshotSink) -> SnapshotMeta:
         """Read the archive to its end; its state is then in `scratch`. Raises DecodeError."""

@@ -6,7 +6,7 @@ from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 from pyconsul_agent.structs.slices import HoldsRows, HoldsValue
 
-KINDS = ("kv", "node", "service", "check", "config", "acl")
+KINDS = ("kv", "node", "service", "check", "config", "acl", "restore")
 UNKNOWN, HIDDEN = "unknown", "hidden"
 """Actors that are not told."""
 LIMIT_DEFAULT, LIMIT_MAX = 1000, 10_000

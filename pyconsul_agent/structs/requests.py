@@ -431,12 +431,15 @@ class SnapshotRequest(GoStruct):
     token: str = wire("Token", default="")
     allow_stale: bool = wire("AllowStale", default=False)
     op: int = wire("Op", default=0)
+    skip_backup: bool = later("SkipBackup", default=False)
 
 
 class SnapshotResponse(QueryMeta):
     """The header of the reply to a `SnapshotRequest`; a saved archive follows it."""
 
     error: str = wire("Error", default="")
+    backup: str = later("Backup", default="")
+    """After a restore, `NODE:PATH` of the backup of the replaced state."""
 
 
 class TxnReadRequest(QueryOptions):

@@ -9,6 +9,8 @@ from pyconsul_agent.structs.requests import SnapshotResponse
 
 SAVE, RESTORE = 0, 1
 """`SnapshotRequest.op`."""
+BACKUP_HEADER = "X-Pyconsul-Backup"
+"""The HTTP header with `SnapshotResponse.backup`, percent-encoded."""
 
 Archive = AsyncIterator[bytes]
 """The bytes of an archive that somebody sends us."""

@@ -13,6 +13,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.msgpack import build
 
@@ -100,6 +101,12 @@ def census(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix:
                 found.keys.setdefault("/".join(parts[: min(max(key_depth, 0), len(parts))]), Count()).add(size)
                 found.keys_size += size
     return found
+
+
+def keys_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
+    """Return the entries of the key/value store that have this prefix, in order. Raises DecodeError."""
+    entries = (build(DirEntry, value) for kind, value, _ in records_of(stream) if kind == CommandType.KVS)
+    return sorted((entry for entry in entries if entry.key.startswith(prefix)), key=lambda entry: entry.key)
 
 
 def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from pyconsul_agent.interfaces.http import changes as handler
+from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.server.history import blocks, journal, pages
 from tests.support.acl_cluster import rule, simulate
 from tests.support.journal_api import (
@@ -140,7 +141,8 @@ def test_a_large_deletion_is_answered_whole_and_a_stream_resumes_behind_it(monke
         stream.writer.close()
         refusal = await gone(api, stream.last_id)
         assert "snapshot" in refusal["Reason"]
-        assert sum("the journal begins anew" in line for line in site.log) == 1
+        before = await changes(api, "kind=kv&op=delete&limit=10000")
+        assert told(before) == [each for each in keys if each[0] == "delete"]
         await api.ok("PUT /v1/kv/later", "v")
         assert told(await changes(api, f"index={refusal['Index']}&kind=kv")) == [("set", "later")]
 
@@ -257,6 +259,8 @@ def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
         assert len(await changes(api, f"index={indexes[-1]}&kind=kv")) == 2
         api.node.host.wall_offset_s = 200.0
         await asyncio.sleep(25)
+        assert await changes(api, f"index={index}&kind=kv&wait=1s"), "a clock that has just jumped deletes nothing"
+        await asyncio.sleep(JUMP_HOLD_S)
         assert "max_age" in (await gone(api, index))["Reason"]
         assert not any(len(inode.data) > 1000 for inode in files_of(api).values())
 

@@ -233,7 +233,7 @@ MUTANTS = (
     # --- the journal of changes ---------------------------------------------------------------------------------
     Mutant("journal_takes_replayed_keys_again", "server/history/journal.py", "if new.modify_index > self._known:", "if True:", "journal"),
     Mutant("journal_takes_replayed_transactions_again", "server/history/journal.py", "        if index > self._known:\n            room", "        if True:\n            room", "journal"),
-    Mutant("journal_goes_on_after_a_restore", "server/history/journal.py", "self._begin_anew(index, REPLACED)", "pass", "journal"),
+    Mutant("journal_goes_on_after_a_restore", "server/history/journal.py", "self._leave_gap(index, missed_entries)", "pass", "journal"),
     Mutant("journal_goes_on_behind_a_lost_tail", "server/history/journal.py", "self._begin_anew(index, NOT_SEEN)", "pass", "journal"),
     Mutant("journal_of_another_log_is_believed", "server/history/journal.py", "if self._known > last_index:", "if False:", "journal"),
     Mutant("journal_not_synced_for_a_snapshot", "server/history/journal.py", 'soon be gone."""\n        self._write_now(sync=True)', 'soon be gone."""\n        self._write_now()', "journal"),

@@ -17,6 +17,7 @@ from pyconsul_agent.api.changes import (
     ChangeOptions,
     Changes,
     ConfigVersion,
+    Kind,
     Rollback,
     Version,
 )
@@ -37,7 +38,7 @@ TEXT_CHARACTERS = 100
 UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
 OUTCOME_UNKNOWN = "\nIt may have been carried out all the same"
 _KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
-_WORDS = {"create": "created", "update": "changed", "delete": "deleted"}
+_WORDS = {"create": "created", "update": "changed", "delete": "deleted", "restore": "restored"}
 
 Run = Callable[[Context, Sequence[str]], int]
 
@@ -81,7 +82,7 @@ def _json(row: Change | Version | ConfigVersion) -> str:
 def show_changes(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """The newest changes, and with -follow those that come."""
     options = _selectors(context)
-    found, as_json = consul.changes(limit=context.number("limit"), newest=True, **options), _is_json(context)
+    found, as_json = _newest_changes(context, consul, options), _is_json(context)
     with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in found)
     with_actors |= context.on("actors")
     rows = [(*HEAD[:5], *("Actor",) * with_actors, HEAD[5]), *(_fields(change, with_actors) for change in found)]
@@ -103,6 +104,20 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
         except KeyboardInterrupt:
             return 0
     return 0
+
+
+def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOptions) -> Changes:
+    """Read the selected changes. Without -kind, restores are among them."""
+    limit, kinds = context.number("limit"), options["kind"]
+    if kinds and not context.several("kind"):
+        try:
+            return consul.changes(
+                limit=limit, newest=True, **(options | {"kind": (*cast("Sequence[Kind]", kinds), "restore")})
+            )
+        except RequestFailed as error:
+            if "unknown kind" not in str(error):  # the response of an agent of 0.3.0
+                raise
+    return consul.changes(limit=limit, newest=True, **options)
 
 
 def _selectors(context: Context) -> ChangeOptions:
@@ -329,7 +344,11 @@ HISTORY = Command(
         Flag("actors", "bool", "Show the column of actors also where no token is among them."),
         Flag("follow", "bool", "Go on, and show changes as they come."),
         _FORMAT,
-        Flag("kind", "strings", "Only changes of this kind: node, service, check, kv, config or acl. May be repeated."),
+        Flag(
+            "kind",
+            "strings",
+            "Only changes of this kind: node, service, check, kv, config, acl or restore. Repeatable.",
+        ),
         Flag("limit", "uint", "How many changes, at most 10000.", 50),
         Flag("name", "string", "Only config entries and ACL objects with this name or ID."),
         Flag("node", "string", "Only this node, its services and its checks."),

@@ -206,6 +206,11 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     """A tree as JSON."""
     at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
+    if "backup" in context.given:
+        _print_export(context, _keys_in_backup(context, key))
+        return 0
+    if "backup-key-file" in context.given:
+        return context.complain("Error! -backup-key-file needs -backup")
     api = context.api()
     with (
         failing("Error querying Consul agent", APIError),
@@ -213,13 +218,34 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     ):
         reply = api.counted_reply(call(read_tree, key, {}), progress.add)
         pairs = _rows(reply)
+    _print_export(context, pairs)
+    _warn_of_hidden_keys(context, api, key, reply)
+    return 0
+
+
+def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:
+    """Read the keys with this prefix from the file of -backup, in the form of the HTTP API. Raises Failure."""
+    from pyconsul_agent.cli.archives import open_state
+    from pyconsul_agent.wire.snapshot_records import keys_in
+
+    with open_state(context, context.text("backup")) as (_, state):
+        entries = keys_in(state, prefix.encode("utf-8", "surrogateescape"))
+    return [
+        {
+            "Key": entry.key.decode("utf-8", "replace"),
+            "Flags": entry.flags,
+            "Value": base64.b64encode(entry.value or b"").decode(),
+        }
+        for entry in entries
+    ]
+
+
+def _print_export(context: Context, pairs: Sequence[Pair]) -> None:
     exported = [{"key": p["Key"], "flags": p["Flags"], "value": p.get("Value") or ""} for p in pairs]
     text = json.dumps(exported, indent="\t", ensure_ascii=False)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     context.say(text)
-    _warn_of_hidden_keys(context, api, key, reply)
-    return 0
 
 
 GET = Command(
@@ -261,4 +287,13 @@ DELETE = Command(
     ),
     groups="CSN",
 )
-EXPORT = Command("consul kv export [KEY_OR_PREFIX]", "Shows a tree as JSON.", run_export, groups="CSN")
+EXPORT = Command(
+    "consul kv export [KEY_OR_PREFIX]",
+    "Shows a tree as JSON.",
+    run_export,
+    (
+        Flag("backup", "string", "Read the keys from this backup or snapshot, without an agent.", shown="path"),
+        Flag("backup-key-file", "string", "The backup.key that opens the file of -backup.", shown="path"),
+    ),
+    groups="CSN",
+)

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import IO
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator, Snapshots
@@ -31,6 +31,7 @@ from pyconsul_agent.cli.terminal import Counted, Progress
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import DecodeError, naming
 from pyconsul_agent.structs.raft import SnapshotMeta
+from pyconsul_agent.structs.snapshot import BACKUP_HEADER
 from pyconsul_agent.wire.go.gojson import Ordered, encode
 from pyconsul_agent.wire.snapshot import encode_meta
 from pyconsul_agent.wire.snapshot_records import Census, Count, census, documents
@@ -130,7 +131,13 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
             failing("Error restoring snapshot", APIError),
             Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
         ):
-            context.api().body(call(Snapshots.restore, b""), Counted(sent, progress))
+            restore = call(Snapshots.restore, b"")
+            skips_backup = context.values.get("skip-backup") is True  # `snapshot agent` lacks the flag
+            restore.query = {**restore.query, "skip-backup": skips_backup, "name-backup": context.out.isatty()}
+            saved = context.api().upload(restore, Counted(sent, progress))(BACKUP_HEADER) or ""
+    if saved:
+        node, _, saved_path = unquote(saved).partition(":")
+        context.say(f"Saved the previous state on {node} as {saved_path}")
     context.say("Restored snapshot")
     return 0
 
@@ -343,9 +350,9 @@ SAVE = Command(
 )
 RESTORE = Command(
     "consul snapshot restore [options] FILE",
-    "Replaces the state of all servers by that in FILE. What was written since it was saved is lost.",
+    "Replaces the state of all servers by that in FILE. The leader first saves a backup of the state that it replaces.",
     run_restore,
-    (BACKUP_KEY_FILE, CA_KEY_FILE),
+    (BACKUP_KEY_FILE, CA_KEY_FILE, Flag("skip-backup", "bool", "Do not save a backup of the current state first.")),
     groups="CS",
 )
 DECODE = Command(

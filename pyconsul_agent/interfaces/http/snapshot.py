@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from urllib.parse import quote
+
 from pyconsul_agent.agent.delegate import Snapshotter
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.structs.requests import SnapshotRequest
-from pyconsul_agent.structs.snapshot import RESTORE, SAVE, nothing
+from pyconsul_agent.structs.snapshot import BACKUP_HEADER, RESTORE, SAVE, nothing
 
 
 class Snapshot:
@@ -27,6 +29,7 @@ class Snapshot:
             token=token_of(request, self._defaults),
             allow_stale="stale" in request.query,
             op=op,
+            skip_backup="skip-backup" in request.query,
         )
 
     async def save(self, request: Request) -> Response:
@@ -36,8 +39,11 @@ class Snapshot:
         return Response(200, content_type="application/x-gzip", headers=headers, stream=answer.archive, finite=True)
 
     async def restore(self, request: Request) -> Response:
-        """Replace the whole state by that of an archive."""
+        """Replace the whole state by that of an archive. `X-Pyconsul-Backup` names the backup of the replaced state."""
         assert request.body_stream is not None, "the route asks for it"
         answer = await self._snapshotter.snapshot(self._asked(request, RESTORE), request.body_stream)
         await answer.archive.aclose()
-        return Response()
+        # compat: the response is Consul's, unless the caller asks or the cluster is enrolled, which Consul's never is.
+        if not (answer.response.backup.endswith(".backup") or "name-backup" in request.query):
+            return Response()
+        return Response(headers={BACKUP_HEADER: quote(answer.response.backup, safe="/:", errors="replace")})

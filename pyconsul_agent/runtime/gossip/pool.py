@@ -65,6 +65,8 @@ class GossipPool:
         )
         self._snapshot_file = SnapshotFile(env.files, env.blocking, log, options.snapshot_path, wrote=meter.wrote)
         self._waiting = PoolFutures()
+        self.has_started = False
+        """Whether its members can be read."""
         self.reports = Reports(options.name, env.clock, log, member=self.member, send=self._send_report)
         self._driver: GossipDriver = GossipDriver(
             env,
@@ -121,6 +123,7 @@ class GossipPool:
         await ready
         now = self._now()
         self._driver.serf.start(now)
+        self.has_started = True
         self._driver.swim.start(now)
         self._driver.perform(now)
         if snapshot is not None:

@@ -138,6 +138,9 @@ class History:
         """Why the request's position cannot be one of this server's log; empty if it can."""
         if request.after > self._last_index():
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
+        # The rest of one commit crosses no gap.
+        if request.follows and not request.rest and request.after < journal.complete_after and journal.has_gap:
+            return _dropped(journal)
         if request.follows and request.history and not journal.terms.has(request.history, request.after):
             if request.after < journal.since:
                 return _dropped(journal)
@@ -152,7 +155,7 @@ class History:
         return self._blocking.finish(
             IndexedChanges(
                 index=index, changes=tuple(page.changes), more=more, rest=page.rest,
-                since_index=journal.since, since_time=instant(journal.since_ns),
+                since_index=journal.complete_after, since_time=instant(journal.complete_since_ns),
                 history=history, unattributed=page.selection.unattributed, knows_actors=True,
             )
         )  # fmt: skip
@@ -256,7 +259,7 @@ class History:
 
 
 def _dropped(journal: Journal) -> str:
-    return f"the changes up to index {journal.since} are gone: {journal.why}"
+    return f"the changes up to index {journal.complete_after} are gone: {journal.why_incomplete}"
 
 
 async def _fill(

@@ -14,6 +14,7 @@ from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import write_archive
 
 STEPS_AT_ONCE = 16
+BEFORE_RESTORE_KEPT = 5
 
 
 class BackupWriter:
@@ -57,3 +58,14 @@ class BackupWriter:
         """Run the steps on the worker in portions, so that a shutdown need not wait for all."""
         while await self._worker(lambda: list(islice(steps, STEPS_AT_ONCE))):
             continue
+
+
+async def save_before_restore(core: Core, directory: str, owner: str, *, public_key: bytes | None) -> str:
+    """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError.
+
+    These files have their own names and retention, so that regular backups do not displace them. They may use the
+    disk's reserve, since a restore is often urgent.
+    """
+    extension = "snap" if public_key is None else "backup"
+    folder = BackupFolder(core.env.files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)
+    return await BackupWriter(core, folder, Retention(retain=BEFORE_RESTORE_KEPT)).save(public_key)

@@ -13,7 +13,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder, pieces_of
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeys
 from pyconsul_agent.server.enrollment.backup_retention import Retention
-from pyconsul_agent.server.enrollment.backup_writer import BackupWriter
+from pyconsul_agent.server.enrollment.backup_writer import BackupWriter, save_before_restore
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.observations import BackupStatus
@@ -40,8 +40,9 @@ class Backups:
         self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
         # A new or a restored cluster is another owner, so its state pushes out no backup of the earlier one.
         lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
-        owner = f"{identity_store.identity.name}-{lineage}"
-        self._folder = BackupFolder(env.files, path, f"{owner}.backup")
+        self._path = path
+        self._owner = f"{identity_store.identity.name}-{lineage}"
+        self._folder = BackupFolder(env.files, path, f"{self._owner}.backup")
         self._writer = BackupWriter(core, self._folder, retention)
         self._began = self._now()
         self._saved_at: float | None = None
@@ -62,6 +63,10 @@ class Backups:
         if self._interval_s:
             duties.append(self._save_regularly())
         await together(*duties)
+
+    async def save_before_restore(self) -> str:
+        """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError."""
+        return await save_before_restore(self._core, self._path, self._owner, public_key=self._public_key())
 
     async def _save_regularly(self) -> None:
         failures = 0

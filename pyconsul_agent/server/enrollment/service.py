@@ -135,6 +135,10 @@ class EnrollmentService:
         machine = self._rows.machine(member.name)
         return machine is None or machine.role != SERVER
 
+    async def save_before_restore(self) -> str:
+        """See `ServerEnrollment`."""
+        return await self._backups.save_before_restore()
+
     async def establish(self) -> None:
         """See `ServerEnrollment`."""
         async with self._roll.changing():

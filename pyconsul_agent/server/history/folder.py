@@ -3,6 +3,9 @@
 A segment's name says behind which index it begins, when, and its format. It ends where the next one begins, so a start
 reads only the last. Beside it lies its index. The file `prefixes` says under which prefixes the segments may hold
 values; `terms` and `floors` are those of `metadata`.
+
+The file `gaps` lists the indexes at which a snapshot replaced the state. The file of the segment before a gap ends one
+index early. Without that list, as in an earlier release, the segment counts as damaged, so no reader crosses the gap.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from pyconsul_agent.server.history.rows import Keeps, Row
 
 T = TypeVar("T")
 
-PREFIXES_FILE, TERMS_FILE, FLOORS_FILE = "prefixes", "terms", "floors"
+PREFIXES_FILE, TERMS_FILE, FLOORS_FILE, GAPS_FILE = "prefixes", "terms", "floors", "gaps"
 INDEX_SUFFIX = ".index"
 FORMAT = 2
 _NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
@@ -44,6 +47,13 @@ class Segment(MutableRecord, eq=False):
     index_bytes: int = 0
     newest_ns: int | None = None
     """The time of its newest row, once `Folder.is_older` has looked."""
+    ends_at_gap: bool = False
+    """Whether a snapshot replaced the state at `through`."""
+
+    @property
+    def last_block(self) -> int:
+        """The index up to which its file is complete."""
+        return self.through - 1 if self.ends_at_gap else self.through
 
     @property
     def name(self) -> str:
@@ -172,13 +182,17 @@ class Folder:
 
     def _load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
         segments = self._listed()
+        gaps = self._saved(GAPS_FILE)
         for segment, following in pairwise(segments):
             segment.through = following.after
+            segment.ends_at_gap = following.after in gaps
         if segments:
             last = segments[-1]
             self._files.append(self._file(last), b"", sync=True)  # later segments will build on it
             written = blocks.decode(self._files.read(self._file(last)))
             last.through = written[-1].last if written else last.after
+            if last.through + 1 in gaps:  # it may claim entries that this server has never applied
+                raise OSError("the server stopped while a snapshot replaced its state")
         for segment in segments:
             with contextlib.suppress(OSError, DecodeError):  # the index is made again
                 self._open_index(segment)
@@ -223,6 +237,10 @@ class Folder:
         """Durably."""
         for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
             await self._do(partial(self._note, name, blocks.sealed(value)))
+
+    async def save_gaps(self, indexes: Sequence[int]) -> None:
+        """Store the gaps durably. Comes before the write that ends a segment at one."""
+        await self._do(partial(self._note, GAPS_FILE, blocks.sealed(indexes)))
 
     async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:
         """Add to a segment, which may be new, as `blocks.of_write` does. Also raises SegmentLost."""
@@ -286,6 +304,10 @@ class Folder:
         """The values of these keys, up to the index of each."""
         await self._do(partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten]))
 
+    async def erase_keys(self, segment: Segment, through: int) -> None:
+        """Erase the values of all keys up to this index."""
+        await self._do(partial(self._scrub, segment, lambda index, key: index > through))
+
     async def erase_all(self, segment: Segment) -> None:
         """Every value."""
         await self._do(partial(self._scrub, segment, None))
@@ -322,7 +344,7 @@ class Folder:
         self._files.write_atomic(self._file(segment), data)
         index = index_of(data)
         segment.value_bytes = index.value_bytes
-        if not index.lasts or index.lasts[-1] < segment.through:
+        if not index.lasts or index.lasts[-1] < segment.last_block:
             return  # its size stays wrong, so that nothing is appended behind the gap
         self._indexes[segment], segment.size = index, len(data)
         if not grows:
@@ -340,7 +362,7 @@ class Folder:
             index = self._indexes.get(segment)
             if not isinstance(index, GrowingIndex) or size != segment.size:
                 index = index_of(self._files.read(self._file(segment)))
-            if not index.lasts or index.lasts[-1] < segment.through:
+            if not index.lasts or index.lasts[-1] < segment.last_block:
                 return False
             segment.size = size
             self._files.write_atomic(self._file(segment) + INDEX_SUFFIX, index.encode(size), sync=False)
@@ -352,7 +374,7 @@ class Folder:
     def _open_index(self, segment: Segment) -> None:
         """Raises DecodeError."""
         index = StoredIndex(partial(self._files.read_parts, self._file(segment) + INDEX_SUFFIX))
-        if index.file_size != segment.size or index.lasts[-1] < segment.through:
+        if index.file_size != segment.size or index.lasts[-1] < segment.last_block:
             raise DecodeError("the index is not of this segment")
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
@@ -365,7 +387,7 @@ class Folder:
             size = 0
             for segment, end in zip(segments, ends, strict=True):
                 try:
-                    read = self._find(segment, end, wanted, after, through)
+                    read = self._find(segment, min(end, segment.last_block), wanted, after, through)
                 except (FileNotFoundError, DecodeError):  # other errors may pass, as a lack of descriptors does
                     return [*found, Found(segment, end, None)]
                 found.append(Found(segment, end, read))

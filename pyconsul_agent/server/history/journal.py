@@ -2,7 +2,8 @@
 
 A commit only appends to the tail. A task writes the tail out, and nothing waits for that task. What a crash loses is
 made again when raft replays its log; so a write is synced only when a snapshot is about to replace the log, and at the
-end of a segment. The journal never has a gap: where rows are missing, all before them goes too.
+end of a segment. Where rows are lost, all before them go too. A snapshot that replaces the state leaves a *gap*: the
+rows before it stay readable, but no reader may follow the changes across it.
 """
 
 from __future__ import annotations
@@ -10,17 +11,27 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from operator import attrgetter, itemgetter
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES
 from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
 from pyconsul_agent.server.history.lookup import Wanted
 from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms
-from pyconsul_agent.server.history.rows import ROW_BYTES, Commit, Row, key_set, size_of, without_values
+from pyconsul_agent.server.history.rows import (
+    RESTORE_NOTE,
+    ROW_BYTES,
+    Commit,
+    Row,
+    key_set,
+    restored,
+    size_of,
+    without_values,
+)
 from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
@@ -40,6 +51,7 @@ NEAR_ROWS = 1024
 SEGMENTS_PER_READ = 64
 FORGOTTEN_MAX = 4096
 """Keys whose values wait to be erased. Beyond it the disk has failed, and the journal begins anew."""
+UNWRITTEN_GAPS_MAX = 16
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
 SEGMENT_BYTES = MIB
 PARTS = 16
@@ -74,15 +86,19 @@ def _time_of(entry: LogEntry) -> int:
 
 
 class Journal:
-    """Has every change behind index `since`, up to `head`. Implements `fsm.machine.Observer`.
+    """Has rows behind index `since`, and every change behind `complete_after`, up to `head`.
+
+    Implements `fsm.machine.Observer`.
 
     `applied` is the index of the last entry that the state machine has; `met_at` is where the cluster's log ended
-    when this server met it after its start, None until that is known.
+    when this server met it after its start, None until that is known. Nothing is deleted for its age
+    before the `agreed` time says so.
     """
 
     def __init__(
         self, config: HistoryConfig, folder: Folder, store: Store, log: Log,
         *, applied: Callable[[], int], met_at: Callable[[], int | None], wall_ns: Callable[[], int],
+        agreed: AgreedTime | None = None,
     ) -> None:  # fmt: skip
         self.values = KeptValues(config.kv_prefixes)
         self.terms = Terms()
@@ -95,6 +111,10 @@ class Journal:
         self._folder = folder
         self.applied = applied
         self._wall_ns = wall_ns
+        self._agreed = agreed
+        self._dating_ns = wall_ns if agreed is None else agreed.estimate_ns
+        self._last_run_ns = wall_ns()
+        """A time at which this server was running before its start."""
         self._log = log
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
@@ -112,6 +132,12 @@ class Journal:
         self._tail_after = 0
         self._written = 0
         """The index up to which the segments are complete."""
+        self._claimed = 0
+        """The same, once the write that is under way has ended."""
+        self._unwritten_gaps: list[int] = []
+        self._saved_gaps: set[int] = set()
+        self._gap, self._gap_ns = 0, 0
+        """Index and time of the newest gap."""
         self._unwritten_bytes = 0
         self._tail_sizes: list[tuple[int, int]] = []
         """Index and bytes of each write whose rows are still in the tail."""
@@ -139,6 +165,10 @@ class Journal:
             first, last = self._segments[0], self._segments[-1]
             self.since, self._since_ns = first.after, first.began_ns
             self._known = self._written = self._tail_after = last.through
+            self._last_run_ns = last.began_ns
+            for segment, following in pairwise(self._segments):
+                if segment.ends_at_gap:
+                    self._gap, self._gap_ns = following.after, following.began_ns
             if last.through == last.after:
                 self._dropped.append(self._segments.pop())
 
@@ -167,6 +197,9 @@ class Journal:
             self._judge_replayed(entry.index)
         if forgets:
             self._forget(forgets, entry.index)
+        if actor.startswith(RESTORE_NOTE) and entry.index > self._known:
+            self._tail.append(row := restored(entry.index, self._time_ns(), actor))
+            self._grew(size_of(row))
 
     def _judge_replayed(self, index: int) -> None:
         """Raft's log has values that no journal kept, or that all have forgotten."""
@@ -229,15 +262,28 @@ class Journal:
         """The log up to here may soon be gone."""
         self._write_now(sync=True)
 
-    def jumped(self, index: int, at_start: bool) -> None:
+    def jumped(self, index: int, at_start: bool, *, missed_entries: bool = True) -> None:
         """The state is now that of a snapshot at `index`: the one found at the start, or another."""
         self._lacks_term = False
         if not at_start or index > self._known or not self.terms.history_at(index):
             self.terms.unknown_from(index)
         if not at_start:
-            self._begin_anew(index, REPLACED)
+            self._leave_gap(index, missed_entries)
         elif index > self._known:
             self._begin_anew(index, NOT_SEEN)
+
+    def _leave_gap(self, index: int, missed_entries: bool) -> None:
+        """Keep the earlier rows, unless the log goes back, as it does when a restore was never committed."""
+        reached = max(self._known, self._claimed, self._tail[-1][0] if self._tail else 0)
+        if index <= reached or not self._has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
+            self._begin_anew(index, REPLACED)
+            return
+        self._known, self._gap, self._gap_ns = index, index, self._dating_ns()
+        self._unwritten_gaps.append(index)
+        if missed_entries:  # one of them may have asked to forget a key
+            self.values.forgotten_through = index
+            self._tail = without_values(self._tail, self.values.allows)
+        self._write_now(sync=True)
 
     def _time_ns(self) -> int:
         return _time_of(self._entry) or self._wall_ns()
@@ -260,8 +306,28 @@ class Journal:
         return max(self.applied(), self._known)
 
     @property
+    def has_gap(self) -> bool:
+        """Whether it has rows from before a snapshot replaced the state."""
+        return self._gap > self.since
+
+    @property
+    def complete_after(self) -> int:
+        """The index behind which it has every change."""
+        return max(self.since, self._gap)
+
+    @property
+    def complete_since_ns(self) -> int:
+        """The time from which on it has every change."""
+        return self._gap_ns if self.has_gap else self.since_ns
+
+    @property
+    def why_incomplete(self) -> str:
+        """Why the changes up to `complete_after` cannot be followed."""
+        return REPLACED if self.has_gap else self.why
+
+    @property
     def since_ns(self) -> int:
-        """The time from which on it is complete."""
+        """The time from which on it has rows."""
         if self._segments:
             return self._segments[0].began_ns
         return min(self._since_ns, self._tail[0][1]) if self._tail else self._since_ns
@@ -272,9 +338,16 @@ class Journal:
         return self._wall_ns() - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
 
     @property
+    def _expired_ns(self) -> int:
+        """Changes before this time may be deleted. A clock that is ahead must not delete them."""
+        if self._agreed is None:
+            return self.oldest_ns
+        return self._agreed.now_ns_after(self._last_run_ns) - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
+
+    @property
     def reach_s(self) -> float:
         """How far back it is complete."""
-        return max(self._wall_ns() - self.since_ns, 0) / NANOSECONDS_PER_SECOND
+        return max(self._wall_ns() - self.complete_since_ns, 0) / NANOSECONDS_PER_SECOND
 
     @property
     def sizes(self) -> tuple[int, int]:
@@ -290,6 +363,7 @@ class Journal:
     def has_erased(self, index: int) -> bool:
         """Whether the files are without the values that the entries up to `index` forget."""
         is_waiting = bool(self._dropped) or any(at <= index for at in self.values.forgotten.values())
+        is_waiting |= self.values.forgotten_through > 0
         return not index or (self.applied() >= index and not is_waiting)
 
     def tail(self, after: int, through: int) -> list[Row]:
@@ -328,7 +402,8 @@ class Journal:
             say("the journal begins anew", index=index, reason=why)
         self._dropped += self._segments
         self._segments, self._open, self._tail, self._tail_sizes = [], None, [], []
-        self.since = self._known = self._written = self._tail_after = index
+        self.since = self._known = self._written = self._claimed = self._tail_after = index
+        self._gap, self._unwritten_gaps = 0, []
         self.why, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
         self._resets += 1
         self._write_now(sync=True)
@@ -358,7 +433,7 @@ class Journal:
             count += 1
         if count:
             self._drop(count, FULL)
-        oldest_ns = self.oldest_ns
+        oldest_ns = self._expired_ns
         # By both of its ends: one that ended under a clock that was set back is not old for that.
         while len(self._segments) > 1 and max(each.began_ns for each in self._segments[:2]) <= oldest_ns:
             self._drop(1, AGED)
@@ -427,7 +502,7 @@ class Journal:
         made them only as long as the segments end before it.
         """
         terms, values = self.terms, self.values
-        while values.forgotten or not (terms.is_saved and values.is_saved):
+        while values.forgotten or values.forgotten_through or not (terms.is_saved and values.is_saved):
             saved = terms.all, values.floors
             if not (terms.is_saved and values.is_saved):
                 await self._folder.save(*saved)
@@ -437,6 +512,12 @@ class Journal:
                     await self._folder.erase(segment, forgotten)
                 await self._remove_dropped()
                 values.forgotten = dict(values.forgotten.items() - forgotten.items())
+            if through := values.forgotten_through:
+                for segment in list(self._segments):
+                    await self._folder.erase_keys(segment, through)
+                await self._remove_dropped()
+                if values.forgotten_through == through:
+                    values.forgotten_through = 0
 
     async def _index_one(self) -> None:
         """Give the newest closed segment that lacks it its index file; rows are written between two of them."""
@@ -448,7 +529,7 @@ class Journal:
 
     async def _keep_value_limit(self) -> None:
         """By age, too: a segment is dropped by the beginning of the next, which is late if the server was down."""
-        oldest_ns = self.oldest_ns
+        oldest_ns = self._expired_ns
         for segment in [segment for segment in self._segments if segment.value_bytes]:
             may_be_aged = segment.began_ns < oldest_ns and segment is not self._open
             is_aged = may_be_aged and await self._folder.is_older(segment, oldest_ns)
@@ -459,29 +540,41 @@ class Journal:
     def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
         if segment is None or not (segment.has_rows or more_bytes):
             return False
-        span_s = abs(self._wall_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND  # the clock may have been set back
+        span_s = abs(self._dating_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND  # the clock may have been set back
         is_full = segment.size >= SEGMENT_BYTES or segment.value_bytes >= self._config.value_bytes_max // PARTS
         is_full |= segment.size - segment.value_bytes >= self._config.max_bytes // PARTS
         return is_full or span_s >= self._config.max_age_s / PARTS
 
     async def _append(self) -> None:
-        """Write the rows that no segment has."""
+        """Write the rows that no segment has, up to the next gap."""
         await self._save_marks()
-        through, size, resets = self.head, self._unwritten_bytes, self._resets
+        while not self._saved_gaps.issuperset(self._unwritten_gaps):
+            gaps = [*(each.through for each in self._segments if each.ends_at_gap), *self._unwritten_gaps]
+            await self._folder.save_gaps(gaps)
+            self._saved_gaps = set(gaps)
+            await self._save_marks()
+        gap = self._unwritten_gaps[0] if self._unwritten_gaps else 0
+        through, resets = gap or self.head, self._resets
         rows = self.tail(self._written, through)
+        size = sum(map(size_of, rows)) if gap else self._unwritten_bytes
         if (segment := self._open) is None:
             if self._dropped:  # a file of another history may have the name, or would seem to come before
                 return
-            began_ns = self._wall_ns() if self._segments else self.since_ns  # no leader's clock may age the others
+            began_ns = self._dating_ns() if self._segments else self.since_ns  # no leader's clock may age the others
             segment = self._open = Segment(self._written, max(began_ns, 0), self._written)
             self._segments.append(segment)
-        ends = self._is_complete(segment, size)
+        ends = bool(gap) or self._is_complete(segment, size)
         sync, self._sync = self._sync or ends, False
-        await self._folder.append(segment, rows, size, through, sync=sync)
+        self._claimed = through
+        await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)
         if resets != self._resets or segment is not self._open:
             return
         segment.has_rows |= bool(rows)
         segment.through = self._written = through
+        if gap:
+            segment.ends_at_gap = True
+            del self._unwritten_gaps[0]
+            self._write_now(sync=True)
         self._unwritten_bytes -= size
         self._tail_sizes.append((through, size + ROW_BYTES))
         self._trim_tail()

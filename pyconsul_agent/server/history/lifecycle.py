@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Env
@@ -12,6 +13,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.history.folder import Folder, MemoryStorage, at_once
 from pyconsul_agent.server.history.journal import Journal
@@ -34,7 +36,14 @@ class JournalLifecycle:
     """Starts and stops raft together with the journal, if the configuration wants one."""
 
     def __init__(
-        self, config: ServerConfig, env: Env, machine: StateMachine, raft: RaftNode, ask: Ask, log: Log
+        self,
+        config: ServerConfig,
+        env: Env,
+        machine: StateMachine,
+        raft: RaftNode,
+        ask: Ask,
+        log: Log,
+        agreed: AgreedTime,
     ) -> None:
         self.journal: Journal | None = None
         self.ask = ask
@@ -44,6 +53,7 @@ class JournalLifecycle:
         self._tasks = TaskOwner(log)
         self._led_from: int | None = None
         self._asks_left = 0
+        self._is_restoring = False
         self._path = f"{config.data_dir}/{FOLDER}" if config.data_dir else ""
         if config.history is not None:
             folder = Folder(MemoryStorage(), FOLDER, at_once)
@@ -51,7 +61,7 @@ class JournalLifecycle:
                 folder = Folder(env.files, self._path, env.blocking.worker("journal"))
             self.journal = Journal(
                 config.history, folder, machine.store, log,
-                applied=lambda: raft.applied_index, met_at=self._met_at, wall_ns=env.clock.wall_ns,
+                applied=lambda: raft.applied_index, met_at=self._met_at, wall_ns=env.clock.wall_ns, agreed=agreed,
             )  # fmt: skip
             machine.observe(self.journal)
 
@@ -84,6 +94,15 @@ class JournalLifecycle:
         if self.journal is not None:
             await self.journal.stop()
 
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Mark a restore that this leader performs. Unlike its followers, it knows that it skips no entry."""
+        self._is_restoring = True
+        try:
+            yield
+        finally:
+            self._is_restoring = False
+
     def restored_behind(self, saved: SnapshotMeta) -> int:
         """The index behind which the log goes on when this snapshot is restored.
 
@@ -109,7 +128,7 @@ class JournalLifecycle:
         journal.applied_empty(entry)
 
     def _jumped(self, journal: Journal, index: int, at_start: bool) -> None:
-        journal.jumped(index, at_start)
+        journal.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
         is_asking, self._asks_left = self._asks_left > 0, ASKS_MAX
         if not is_asking:
             self._tasks.start(self._learn_history(journal), "history of the journal")

@@ -83,6 +83,8 @@ class KeptValues:
         self.is_saved = False
         self.forgotten: dict[bytes, int] = {}
         """For keys the index up to which their values are still to be erased from files."""
+        self.forgotten_through = 0
+        """The index up to which the values of all keys are still to be erased from files."""
 
     def take_up(self, floors: Mapping[bytes, int]) -> None:
         """Those of the last run, as far as their prefixes are still kept."""
@@ -103,4 +105,4 @@ class KeptValues:
 
     def allows(self, index: int, key: bytes) -> bool:
         """Whether the values of a recorded change may be there."""
-        return key.startswith(self.prefixes) and index > self.forgotten.get(key, 0)
+        return key.startswith(self.prefixes) and index > max(self.forgotten.get(key, 0), self.forgotten_through)

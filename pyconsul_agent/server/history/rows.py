@@ -10,6 +10,7 @@ since 1970) and form:
                           node and service name as they are compared,
                           action, output, fields, and for a check of a node the services on it
     CONFIG, ACL           deleted, type, name, ID, action, fields, entry or None, previous (index, entry) or None
+    RESTORE               as CONFIG, with the snapshot's ID as its name, so that earlier releases can index it
 
 and end with the actor, which is empty if it is not known. Rows of the first format lack it, and what stands on the last
 line of their form.
@@ -42,17 +43,19 @@ Columns = tuple[Sequence[Any], ...]
 Keeps = Callable[[int, bytes], bool]
 """Whether the values stay of the change of a key at an index."""
 
-KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL = 1, 2, 4, 8, 16, 32, 64
+KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL, RESTORE = 1, 2, 4, 8, 16, 32, 64, 128
 """Forms are bits, so that a set of them is a number."""
 KEYS = KEY_SET | KEYS_DELETED
 CATALOG = NODE | SERVICE | CHECK
-FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL}
+FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL, "restore": RESTORE}
 
 KEYS_PER_ROW = 256
 ROW_BYTES = 160
 """What a row is taken to need in memory, beside its texts."""
 KEY_BYTES = VERSION_BYTES = 48
 OUTPUT_CHARACTERS = 1024
+SNAPSHOT_ID_CHARACTERS = 64
+RESTORE_NOTE = "restore:"
 
 _TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
 _TABLES |= dict.fromkeys(fields.ACL_TYPES, ACL)
@@ -213,6 +216,17 @@ def key_set(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor
         return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, None, None, holder, actor
     was = None if old is None else (old.modify_index, old.flags, old.value or b"")
     return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, new.value or b"", was, holder, actor
+
+
+def restore_note(actor: str, snapshot_id: str) -> str:
+    """Return the note of the empty transaction that follows a restore. It takes the place of the entry's actor."""
+    return f"{RESTORE_NOTE}{actor} {snapshot_id[:SNAPSHOT_ID_CHARACTERS]}"
+
+
+def restored(index: int, time_ns: int, note: str) -> Row:
+    """Return the row of an entry with a `restore_note`."""
+    actor, _, snapshot_id = note.removeprefix(RESTORE_NOTE).partition(" ")
+    return index, time_ns, RESTORE, False, "snapshot", snapshot_id, "", "restore", b"", None, None, actor
 
 
 def key_action(row: Row) -> str:

@@ -24,6 +24,7 @@ from pyconsul_agent.server.history.rows import (
     KEYS,
     KEYS_DELETED,
     NODE,
+    RESTORE,
     SERVICE,
     Row,
     Version,
@@ -63,7 +64,9 @@ class Selection:
         """Bounds of the keys that may be meant, once `wanted` has worked them out."""
         self.unattributed = False
         """Whether a change was passed over only because its actor is not known."""
-        self.forms = sum({FORMS.get(kind, 0) for kind in request.kinds}) if request.kinds else KEYS | CATALOG
+        self.forms = KEYS | CATALOG if request.follows else KEYS | CATALOG | RESTORE
+        if request.kinds:
+            self.forms = sum({FORMS.get(kind, 0) for kind in request.kinds})
         for is_asked, forms in (
             (request.key or request.prefix, KEYS),
             (request.node, CATALOG),
@@ -133,7 +136,7 @@ class Selection:
             catalog.append([exactly(lookup.SERVICE_NAME), *_readable(lookup.SERVICE_NAME, rights.services, READ)])
         named: list[Condition] = [[exactly(lookup.NAME_FOLDED + self._name)]] if self._name else []
         found = []
-        for family, conditions in ((KEYS, keys), (CATALOG, catalog), (CONFIG | ACL, named)):
+        for family, conditions in ((KEYS, keys), (CATALOG, catalog), (CONFIG | ACL | RESTORE, named)):
             if forms := self.forms & family:
                 bits = [exactly(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
                 found.append(conditions if conditions and forms == family else [bits, *conditions])
@@ -214,7 +217,7 @@ class Selection:
         kind, name, id_ = row[4:7]
         if self._request.type not in ("", kind) or self._name not in (b"", fold(name), fold(id_)):
             return False
-        return row[2] == ACL or reads_config_entry(self._rights, kind, name)
+        return row[2] != CONFIG or reads_config_entry(self._rights, kind, name)
 
     def _named(self, row: Row) -> Change:
         entry, previous = row[9:11] if row[1] >= self.oldest_ns else (None, None)

@@ -123,7 +123,7 @@ def test_a_dry_run_shows_the_difference_and_writes_nothing(agent):
     assert agent.kv.keys("dry/", limit=1, after="dry/flags") == ["dry/same"]
 
 
-async def test_a_version_from_before_the_journal_is_rolled_back_and_a_follower_is_told_of_a_restore():
+async def test_a_version_from_before_a_restore_is_rolled_back_and_a_follower_is_told_of_a_restore():
     async with AsyncAgent() as agent:
         client = agent.client
         await client.kv.put("k", "old")
@@ -136,8 +136,8 @@ async def test_a_version_from_before_the_journal_is_rolled_back_and_a_follower_i
             await anext(follower)
         await client.kv.put("k", "bad")
         assert [change.key for change in await client.changes(gone.value.index, kind="kv")] == ["k"]
-        good, _ = await client.kv.history("k")
-        assert good.time is None and await client.kv.rollback("k", good.index)
+        old, good, _ = await client.kv.history("k")
+        assert old.value == b"old" and await client.kv.rollback("k", good.index)
         assert await client.kv.get("k") == "good"
         with pytest.raises(RequestTimeout):
             await anext(client.watch_changes(key="k", timeout=0.05))

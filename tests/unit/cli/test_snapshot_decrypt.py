@@ -1,7 +1,9 @@
 """The `snapshot` commands on the backups of enrolled servers."""
 
+import json
 import os
 
+import msgpack
 import pytest
 
 from pyconsul_agent.cli.main import main
@@ -9,7 +11,10 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.backup import encode_keys, encrypted, public_key_of
 from pyconsul_agent.wire.snapshot import write_archive
 
-STATE = b"\x81\xa9LastIndex\x07"
+KEYS = {"web/b": b"\xff", "other": b"x", "web/a": None}
+STATE = b"\x81\xa9LastIndex\x07" + b"".join(
+    b"\x02" + msgpack.packb({"Key": key, "Flags": 3, "Value": value}, use_bin_type=False) for key, value in KEYS.items()
+)
 ARCHIVE = b"".join(write_archive(SnapshotMeta(id="1-7-1", index=7, term=1, size=len(STATE)), [STATE], 0))
 
 
@@ -27,6 +32,30 @@ def test_a_backup_is_inspected_and_becomes_a_private_ordinary_archive(tmp_path, 
     assert "1-7-1" in capsys.readouterr().out
     assert main(["snapshot", "decrypt", "-backup-key-file=key", "backup", "out"]) == 0
     assert ((tmp_path / "out").read_bytes(), (tmp_path / "out").stat().st_mode & 0o777) == (ARCHIVE, 0o600)
+
+
+def test_keys_are_exported_from_a_backup_without_an_agent(capsys):
+    assert main(["kv", "export", "-backup=backup", "-backup-key-file=key", "web/"]) == 0
+    assert json.loads(capsys.readouterr().out) == [
+        {"key": "web/a", "flags": 3, "value": ""},
+        {"key": "web/b", "flags": 3, "value": "/w=="},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flags", "cause"),
+    [
+        ("-backup=backup", "with -backup-key-file"),
+        ("-backup=backup -backup-key-file=other", "saved with another key"),
+        ("-backup=cut -backup-key-file=key", "cut short or damaged"),
+        ("-backup=none", "no such file"),
+        ("-backup-key-file=key", "needs -backup"),
+    ],
+)
+def test_an_export_from_bad_input_prints_one_line_and_no_keys(capsys, flags, cause):
+    assert main(["kv", "export", *flags.split()]) == 1
+    out, err = capsys.readouterr()
+    assert (out, err.count("\n"), cause in err) == ("", 1, True)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,68 @@
+"""Records a `snapshot restore`: saves the state that it replaces, and notes in the journal who restored."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.errors import ConsulError, RPCError, reason_of
+from pyconsul_agent.runtime.raft.proposals import acting_as
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.history.rows import restore_note
+from pyconsul_agent.server.protocols import ServerEnrollment
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.raft import SnapshotMeta
+from pyconsul_agent.structs.requests import SnapshotRequest, TxnRequest
+
+
+class RestoreRecord:
+    """Runs on the leader. `prove` waits until its state is current."""
+
+    def __init__(
+        self,
+        core: Core,
+        tokens: TokenResolver,
+        enrollment: ServerEnrollment | None,
+        prove: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._core = core
+        self._tokens = tokens
+        self._enrollment = enrollment
+        self._prove = prove
+        self._log = core.log.named("snapshot")
+
+    @asynccontextmanager
+    async def around(self, request: SnapshotRequest, meta: SnapshotMeta) -> AsyncIterator[str]:
+        """Wrap the restore of a verified archive, and provide the backup as `NODE:PATH`. Raises ConsulError."""
+        await self._prove()
+        actor = (await self._tokens.resolve(request.token)).actor  # the restore may delete the token
+        backup = "" if request.skip_backup else await self._save_backup()
+        with self._core.history.restoring():
+            yield backup
+        try:
+            with acting_as(restore_note(actor, meta.id)):
+                await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
+        except ConsulError as error:  # the restore itself is committed
+            self._log.warn("the journal does not say who restored the snapshot", actor=actor, error=str(error))
+
+    async def _save_backup(self) -> str:
+        # Imported here, because a server without enrollment loads none of that package at its start.
+        from pyconsul_agent.server.enrollment.backup_writer import save_before_restore
+
+        name, data_dir = self._core.config.node_name, self._core.config.data_dir
+        if not data_dir:
+            return ""
+        try:
+            if self._enrollment is not None:
+                path = await self._enrollment.save_before_restore()
+            else:
+                path = await save_before_restore(self._core, f"{data_dir}/backups", "server", public_key=None)
+        except (OSError, ConsulError) as error:
+            reason = reason_of(error) if isinstance(error, OSError) else str(error)
+            raise RPCError(
+                f"nothing was restored, because {name} cannot save a backup of the current state ({reason}): "
+                "fix this, or restore with -skip-backup"
+            ) from error
+        return f"{name}:{path}"

@@ -1,0 +1,135 @@
+"""What `snapshot restore` leaves behind: a backup of the replaced state, and a journal that says who restored."""
+
+import asyncio
+import errno
+
+import pytest
+
+from pyconsul_agent.server.history.folder import GAPS_FILE
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.disk import SimFiles
+from tests.sim import enrollment_support
+from tests.sim.backup_support import FOLDER, state_in
+from tests.support import journal_api
+from tests.support.acl_cluster import API, simulate
+from tests.support.journal_api import ALL_VALUES, changes, files_of, gone, present, restart
+
+DAY_S = 86400
+
+
+async def restore_over_a_write(api):
+    """Write `lost` after a snapshot, restore that, and write `later`. Return a position before the restore."""
+    snapshot = (await api.ask("GET /v1/snapshot")).body
+    await api.ok("PUT /v1/kv/lost", "secret")
+    position = await present(api)
+    await api.ok("PUT /v1/snapshot", snapshot)
+    await api.ok("PUT /v1/kv/later", str(position))
+    return position
+
+
+async def story(api, query=""):
+    rows = await changes(api, f"kind=kv&kind=restore&{query}")
+    return [row.get("Key", row["Action"]) for row in rows]
+
+
+@pytest.mark.parametrize("power_loss", [False, True])
+def test_the_journal_stays_readable_names_who_restored_and_cannot_be_followed_across(power_loss):
+    async def scenario(site):
+        api = await site.server(history=ALL_VALUES)
+        accessor = (await api.ok("GET /v1/acl/token/self"))["AccessorID"]
+        positions = [await restore_over_a_write(api) for _ in range(2)]
+        for _ in range(2):
+            assert await story(api) == await story(api, "newest") == ["lost", "restore", "later"] * 2
+            assert [row["Actor"] for row in await changes(api) if row["Kind"] == "restore"] == [accessor] * 2
+            assert [row["Value"] for row in await changes(api, "key=lost&values")] == ["c2VjcmV0"] * 2
+            for position in positions:
+                assert "replaced by a snapshot" in (await gone(api, position))["Reason"]
+                assert (await api.said(f"PUT /v1/changes/rollback?prefix=&index={position}"))[0] == 410
+            since = (await api.ok("GET /v1/changes"))["Since"]["Index"]
+            assert "restore" not in {row["Kind"] for row in await changes(api, f"index={since}")}
+            await asyncio.sleep(2)
+            await restart(site, api, power_loss=power_loss)
+
+    simulate(scenario)
+
+
+def test_without_the_list_of_gaps_no_reader_crosses_one():
+    """An earlier release does not read that list."""
+
+    async def scenario(site):
+        api = await site.server()
+        position = await restore_over_a_write(api)
+        files = SimFiles(api.node.host.disk)
+        await restart(site, api, meanwhile=lambda: files.remove(f"{journal_api.FOLDER}/{GAPS_FILE}"))
+        await gone(api, position - 1)
+        assert await story(api) == ["restore", "later"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["a jump", "a start"])
+def test_a_clock_that_is_days_ahead_for_a_while_drops_no_history(restarts):
+    async def scenario(site):
+        api = await site.server(history=ALL_VALUES)
+        position = await present(api)
+        await api.ok("PUT /v1/kv/old", "v")
+        await restart(site, api)
+        api.node.host.wall_offset_s = 4 * DAY_S
+        if restarts:
+            await restart(site, api)
+        for _ in range(3):
+            await api.ok("PUT /v1/kv/new", "v")
+            await asyncio.sleep(60)
+        api.node.host.wall_offset_s = 0
+        assert (await changes(api, f"index={position}&key=old&values"))[0]["Value"] == "dg=="
+
+    simulate(scenario)
+
+
+def test_a_server_that_is_not_enrolled_saves_an_archive_that_undoes_the_restore():
+    async def scenario(site):
+        api = await site.server()
+        await restore_over_a_write(api)
+        files = SimFiles(api.node.host.disk)
+        (name,) = files.list_dir(f"{DATA_DIR}/backups")
+        await api.ok("PUT /v1/snapshot", files.read(f"{DATA_DIR}/backups/{name}"))
+        assert await api.said("GET /v1/kv/lost?raw") == (200, "secret")
+
+    simulate(scenario)
+
+
+def test_a_restore_is_refused_if_its_backup_fails_unless_that_is_skipped():
+    async def scenario(site):
+        node = await site.found()
+        snapshot = await site.snapshot()
+        await site.ok("PUT /v1/kv/kept", "v")
+        node.host.disk.fail("write", errno.ENOSPC, prefix=FOLDER, count=1000)
+        status, text = await site.said("PUT /v1/snapshot", snapshot)
+        assert (status, "nothing was restored" in text, "-skip-backup" in text) == (500, True, True)
+        assert (await site.said("GET /v1/kv/kept"))[0] == 200
+        await site.ok("PUT /v1/snapshot?skip-backup", snapshot)
+        assert (await site.said("GET /v1/kv/kept"))[0] == 404
+
+    enrollment_support.simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_the_backup_is_named_through_a_client_and_followers_keep_the_rows_without_values():
+    async def scenario(site):
+        _, follower, _, client = await site.whole(history=ALL_VALUES, backup={"interval": "10s", "retain": 1})
+        leader, snapshot = site.cluster.leader, await site.snapshot()
+        await site.ok("PUT /v1/kv/lost", "replaced-value")
+        await asyncio.sleep(2)
+        response = await API(site.env.net, client).ask("PUT /v1/snapshot", snapshot, token=site.admin)
+        name, _, path = response.headers["x-pyconsul-backup"].partition(":")
+        await asyncio.sleep(30)
+        assert name == leader.name
+        assert b"replaced-value" in state_in(site, leader, path)
+
+        for node, has_value in ((leader, True), (follower, False)):
+            rows = (await site.ok("GET /v1/changes?stale&kind=kv&kind=restore&newest&limit=2", at=node))["Changes"]
+            assert [(row["Kind"], row.get("HasValue")) for row in rows] == [("kv", has_value), ("restore", None)]
+            stored = b"".join(inode.data for inode in files_of(API(site.env.net, node)).values())
+            assert (b"replaced-value" in stored) == has_value
+
+    enrollment_support.simulate(scenario)
