@@ -24,6 +24,7 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.sim.containers import ContainerNetwork
+from pyconsul_agent.sim.env import SyncingWorker
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.owner import OWNER, is_dead
 from pyconsul_agent.sim.process import SimProcess
@@ -162,7 +163,8 @@ class Node:
     def _storage(self, env: Env) -> SimRaftStorage:
         disk = self.host.disk.store.setdefault("raft", RaftDisk())
         assert isinstance(disk, RaftDisk)
-        return SimRaftStorage(disk, blocking=env.blocking.worker("raft"), wall_ns=env.clock.wall_ns)
+        worker = SyncingWorker(env.blocking.worker("raft"), self.host.disk)
+        return SimRaftStorage(disk, blocking=worker, wall_ns=env.clock.wall_ns)
 
     def _watch(self, agent: Agent) -> None:
         if not isinstance(agent.delegate, ServerNode):

@@ -84,6 +84,9 @@ class SimDisk:
         self.free_bytes = DISK_BYTES // 2
         """What it says it has left; writes do not change it."""
         self.crashes = 0
+        self.syncs = 0
+        self.sync_delay_s = 0.0
+        """How long each sync keeps its thread. While it is infinite, the disk hangs."""
         self._random = rng
         self._names: dict[str, Inode] = {}
         self._dirs: dict[str, None] = {"/": None}
@@ -102,9 +105,12 @@ class SimDisk:
     def clear_faults(self) -> None:
         self._faults.clear()
         self.full = False
+        self.sync_delay_s = 0.0
 
     def check(self, operation: str, path: str) -> None:
         """Raise the error that is due for this operation, if any."""
+        if operation == "fsync":
+            self.syncs += 1
         if self.full and operation in ("write", "mkdir"):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
         for fault in self._faults:

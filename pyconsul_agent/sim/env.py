@@ -8,10 +8,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
-from pyconsul_agent.env.base import Env, InterfaceAddress, ProcessResult
+from pyconsul_agent.env.base import Env, InterfaceAddress, ProcessResult, Worker
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.sim.disk import SimFiles
+from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.host import LOOPBACK, SimHost, is_loopback
 from pyconsul_agent.sim.loop import SimLoop, settle
 from pyconsul_agent.sim.net import SimNetwork
@@ -23,6 +23,7 @@ WALL_START_NS = 1_767_225_600 * 10**9
 """2026-01-01 UTC, the wall clock of every host at the start."""
 
 BOOTTIME_AHEAD_S = 500.0
+SYNC_POLL_S = 0.25
 LOOKUP_S = 0.002
 SILENT_LOOKUP_S = 20.0
 
@@ -50,11 +51,13 @@ class SimClock:
 class SimWorker:
     """`env.base.Worker`: jobs one after the other, each done at one instant of virtual time.
 
-    The job's effect and its answer are two events, so a process can be killed between them.
+    The job's effect and its answer are two events, so a process can be killed between them. A job that syncs a slow
+    or hung `disk` keeps the thread between the two.
     """
 
-    def __init__(self, loop: SimLoop, queue_max: int) -> None:
+    def __init__(self, loop: SimLoop, queue_max: int, disk: SimDisk | None = None) -> None:
         self._loop = loop
+        self._disk = disk
         self._slots = asyncio.Semaphore(queue_max)
         self._jobs: deque[Callable[[], None]] = deque()
         self._idle = asyncio.Event()
@@ -71,18 +74,31 @@ class SimWorker:
             if future.done():  # the caller was cancelled before the job began
                 self._finish(future, None, None)
                 return
+            disk = self._disk
+            syncs_before = disk.syncs if disk else 0
             try:
                 result = work()
             except Exception as error:  # as a thread does: whatever the job raised belongs to its caller
                 self._loop.call_later(self._loop.job_delay(), self._finish, future, None, error)
             else:
-                self._loop.call_later(self._loop.job_delay(), self._finish, future, result, None)
+                if disk and disk.sync_delay_s and disk.syncs > syncs_before:
+                    self._wait_for_syncs(disk, disk.syncs - syncs_before, self._loop.time(), future, result)
+                else:
+                    self._loop.call_later(self._loop.job_delay(), self._finish, future, result, None)
 
         self._jobs.append(run)
         if self._idle.is_set():
             self._idle.clear()
             self._begin()
         return await future
+
+    def _wait_for_syncs(self, disk: SimDisk, count: int, began: float, future: asyncio.Future[T], result: T) -> None:
+        """Finish a job after the delay of its syncs. It polls, because the disk may recover in the meantime."""
+        left_s = began + count * disk.sync_delay_s - self._loop.time()
+        if left_s > SYNC_POLL_S:
+            self._loop.call_later(SYNC_POLL_S, self._wait_for_syncs, disk, count, began, future, result)
+        else:
+            self._loop.call_later(max(left_s, 0.0), self._finish, future, result, None)
 
     def _begin(self) -> None:
         self._loop.call_later(self._loop.job_delay(), self._jobs[0])
@@ -101,11 +117,30 @@ class SimWorker:
         await self._idle.wait()
 
 
+class SyncingWorker:
+    """`env.base.Worker` for a stand-in that has no files, such as the Raft log: each job counts as a sync of `disk`."""
+
+    def __init__(self, worker: Worker, disk: SimDisk) -> None:
+        self._worker = worker
+        self._disk = disk
+
+    async def __call__(self, work: Callable[[], T]) -> T:
+        def synced() -> T:
+            self._disk.syncs += 1
+            return work()
+
+        return await self._worker(synced)
+
+    async def close(self) -> None:
+        await self._worker.close()
+
+
 class SimBlocking:
     """`env.base.Blocking`."""
 
-    def __init__(self, loop: SimLoop) -> None:
+    def __init__(self, loop: SimLoop, disk: SimDisk | None = None) -> None:
         self._loop = loop
+        self._disk = disk
         self._workers: list[SimWorker] = []
         self._shared = self.worker("blocking")
 
@@ -113,7 +148,7 @@ class SimBlocking:
         return await self._shared(work)
 
     def worker(self, name: str, *, queue_max: int = 64) -> SimWorker:
-        worker = SimWorker(self._loop, queue_max)
+        worker = SimWorker(self._loop, queue_max, self._disk)
         self._workers.append(worker)
         return worker
 
@@ -223,7 +258,7 @@ def make_env(
         resolver=SimResolver(world.network),
         user_resolver=SimResolver(world.network),
         interfaces=SimInterfaces(host),
-        blocking=SimBlocking(world.loop),
+        blocking=SimBlocking(world.loop, host.disk),
         environ=dict(environ or {}),
         hostname=host.name,
     )

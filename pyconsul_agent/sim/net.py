@@ -73,6 +73,7 @@ class SimNetwork:
         """Who hears what is sent to a multicast group; all hosts are in one network."""
         self._links: dict[tuple[str, str], LinkOptions] = {}
         self._cuts: dict[tuple[str, str], None] = {}
+        self._blocked_ports: dict[tuple[str, str, int], None] = {}
         self._group: dict[str, int] = {}
         self._transports: dict[SimTransport, float | None] = {}  # value: since when its path is broken
         self._context = contextvars.Context()
@@ -146,13 +147,27 @@ class SimNetwork:
         self._cuts.pop((b, a), None)
         self.changed()
 
+    def block_port(self, a: str | SimHost, b: str | SimHost, port: int, *, established: bool = True) -> None:
+        """Drop new TCP connections from `a` to this port of `b`, as a firewall does.
+
+        With `established`, those that are open fail too.
+        """
+        source, target = self.find(a), self.find(b)
+        self._blocked_ports[source.name, target.name, port] = None
+        for transport in list(self._transports) if established else ():
+            other = transport.pipe.receiver
+            if transport.host is source and other.host is target and transport.peer[1] == port:
+                for end in (transport, other):
+                    self.later(0.0, end.receive, RST)
+
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
         """Only hosts of the same group reach each other; hosts of no group form one of their own."""
         self._group = {self.find(host).name: n for n, group in enumerate(groups) for host in group}
         self.changed()
 
     def heal(self) -> None:
-        """Undo all cuts and partitions."""
+        """Undo all cuts, blocked ports and partitions."""
+        self._blocked_ports.clear()
         self._cuts.clear()
         self._group.clear()
         self.changed()
@@ -290,6 +305,8 @@ class SimNetwork:
         if outcome.done() or client.joined or is_dead(client.owner):
             return
         if not (self.reaches(source, target) and self.reaches(target, source)):
+            return
+        if (source.name, target.name, port) in self._blocked_ports:
             return
         bound = [target.listeners[each, port] for each in (ip, *WILDCARDS) if (each, port) in target.listeners]
         if bound:
