@@ -71,6 +71,8 @@ class API:
     shared_query: Query
     timeout_s: float | None = None
     """For each read, of a command that must end even if the agent hangs."""
+    limited_s: float | None = None
+    """How long such a read is repeated while the agent returns 429, if not for all of `timeout_s`."""
 
     @property
     def scheme(self) -> str:
@@ -96,8 +98,15 @@ class API:
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
                 return reply_of(answer.status, answer.getheader, answer.read())
+        transport, target, timeout_s = HTTPTransport(self.connection, idle_max=0), self.target(call), self.timeout_s
         try:
-            return HTTPTransport(self.connection, idle_max=0).send("GET", self.target(call), timeout=self.timeout_s)
+            if self.limited_s is not None and self.limited_s < timeout_s:
+                # The transport retries a 429 until its timeout. An agent that is only slow gets the remaining time.
+                try:
+                    return transport.send("GET", target, timeout=self.limited_s)
+                except errors.RequestTimeout:
+                    timeout_s -= self.limited_s
+            return transport.send("GET", target, timeout=timeout_s)
         except errors.RequestTimeout:
             raise APIError(f'Get "{self.url(call)}": no answer in {self.timeout_s:g} s') from None
         except errors.NoAnswer as error:

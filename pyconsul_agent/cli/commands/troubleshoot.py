@@ -11,6 +11,7 @@ import json
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any
 
 from pyconsul_agent.api import command_calls
@@ -35,12 +36,16 @@ ALIVE = 1
 DIAL_S = 2.0
 ANSWER_S = 20.0
 """For each request: longer than an agent waits for a leader and for a server's connection."""
+LIMITED_S = 3.0
+"""How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
 SETTLE_S = 6.0
 PASSING_KINDS = ("agent-silent", "not-observed")
 NO_CALLS = ("certificate-refused", "servers-unreachable")
 """An agent with such a finding would hold each further request for seconds."""
 UDP = "udp://"
+CONNECTION_ENDED = ("connection reset by peer", "broken pipe", "EOF")
+ASK_ELSEWHERE = "Its applications are refused too. Run `troubleshoot` on another machine to see this agent's findings"
 ID_CONFLICT = "has conflicting node ID"
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
@@ -77,6 +82,8 @@ class Seen(Record):
     """The agent takes the token and the servers do not, as with its recovery token."""
     catalog_error: str = ""
     """Why else the catalog could not be read."""
+    rate_limited: str = ""
+    """The 429 that the agent returned when it was asked for its leader."""
     is_follower: bool = False
     divergence: Sequence[str] = ()
     """Why the servers hold different states, or may come to."""
@@ -90,6 +97,8 @@ def faults_of(seen: Seen) -> list[str]:
     """Why this agent is not in a working cluster, the cause first; empty when it is."""
     others = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
     faults = []
+    if seen.rate_limited:
+        return [f"its leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
     # ACLs hide members without a word. Every agent knows itself, and a client that has a leader knows a server.
     if seen.has_acls and (seen.name not in seen.members or (seen.leader and not others and not seen.is_server)):
         return ["the token does not show the members: it needs node:read on all nodes"]
@@ -169,7 +178,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
     diagnosis = _or_none(api, command_calls.diagnosis()) or {}
     living = [one for one in listed if one["Status"] == ALIVE and "Release" in diagnosis]
     is_cut_off = any(each["Kind"] in NO_CALLS and each["Node"] == name for each in diagnosis.get("Findings") or ())
-    leader = "" if is_cut_off else _or_none(api, call(Operator.leader)) or ""
+    leader, rate_limited = ("", "") if is_cut_off else _leader(api)
     rows, unread = _nodes(api) if leader else ([], None)
     is_refused = unread is not None and unread.status == 403
     checks = (_or_none(api, call(Health.node_checks, name)) or []) if leader and not unread else []
@@ -194,11 +203,20 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         has_acls=debug.get("ACLsEnabled") is True,
         is_refused=is_refused,
         catalog_error="" if unread is None or is_refused else str(unread),
+        rate_limited=rate_limited,
         is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
         releases={one["Name"]: _release(one.get("Tags") or {}) for one in living},
     )
+
+
+def _leader(api: API) -> tuple[str, str]:
+    """Return the leader's address if the agent knows one, and the error if a rate limit refused the question."""
+    try:
+        return api.json(call(Operator.leader)) or "", ""
+    except APIError as error:
+        return "", str(error) if error.status == HTTPStatus.TOO_MANY_REQUESTS else ""
 
 
 def _nodes(api: API) -> tuple[Any, APIError | None]:
@@ -278,7 +296,7 @@ def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
         try:
             seen = look(api, dial)
         except APIError as error:
-            if not error.status:
+            if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS):  # another token would not help
                 return Outcome(None, [_silent(error)])
             faults = [_silent(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
         else:
@@ -352,7 +370,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(f"Invalid format {form!r}: it is pretty or json")
     problems: list[str] = []
     outcome = _awaited(
-        lambda: (dataclasses.replace(api, timeout_s=ANSWER_S) for api in clients(context, problems)),
+        lambda: (
+            dataclasses.replace(api, timeout_s=ANSWER_S, limited_s=LIMITED_S) for api in clients(context, problems)
+        ),
         seconds(parse_duration(context.text("wait"))),
     )
     if ACL_ADVICE in outcome.faults:
@@ -364,12 +384,23 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _silent(error: APIError) -> str:
+    if error.status == HTTPStatus.TOO_MANY_REQUESTS:
+        return (
+            f"the agent runs, but refuses further connections from this address: {error}. {ASK_ELSEWHERE}. "
+            "Find the program that holds the connections, or raise limits.http_max_conns_per_client"
+        )
     if error.status:
         return f"the agent refuses to tell about itself: {error}"
     if UNVERIFIED in str(error):
         return (
             f"something answers, but its certificate is not accepted: {error}. "
             "Check the CA (-ca-file, CONSUL_CACERT) and the expected name (-tls-server-name)"
+        )
+    if any(ending in str(error) for ending in CONNECTION_ENDED):
+        return (
+            f"something listens, but closes the connection: {error}. An agent does that when it has too many open "
+            "files, or too many HTTPS connections from this address. Read its log, or run `troubleshoot` on another "
+            "machine"
         )
     return (
         f"no agent answers: {error}. Does it run, and does it listen there (client_addr, -http-addr)? "
