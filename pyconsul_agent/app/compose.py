@@ -18,7 +18,7 @@ from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.files import socket_owner
-from pyconsul_agent.app.findings import Findings
+from pyconsul_agent.app.findings import Findings, FindingSources
 from pyconsul_agent.app.host_stats import host_document
 from pyconsul_agent.app.in_process_http import ask, own_api
 from pyconsul_agent.app.joins import Joins, missing_servers
@@ -48,6 +48,7 @@ from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import Gate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
+from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
@@ -67,6 +68,8 @@ class Agent:
     """A whole agent. `finished` is set, with `exit_code`, when it wants its process to end."""
 
     _pipeline: Pipeline
+    _http: HTTPServer
+    _reloader: Reloader
 
     def __init__(
         self,
@@ -127,12 +130,17 @@ class Agent:
         )
         self._joins = Joins(options, env, self.delegate, self._log)
         self._make_agent_side()
-        self._findings = Findings(
-            options, env, self.delegate, self._metrics.registry,
-            certificates=self._certificates, tokens=self._own_tokens, sync=self._sync,
+        sources = FindingSources(
+            certificates=self._certificates,
+            tokens=self._own_tokens,
+            sync=self._sync,
+            strain=self._metrics.strain,
+            http=lambda: self._http,
             join_error=lambda: self._joins.lan.error,
-            backups=None if self._enrollment is None else self._enrollment.backup_status,
-        )  # fmt: skip
+            reload_error=lambda: self._reloader.error,
+            enrollment=self._enrollment,
+        )
+        self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
         self._make_interfaces()
         poster = HTTPPoster(factories.make_client(env, AgentTLS()))  # the agent's certificate is not for them
         self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)

@@ -77,6 +77,7 @@ class Enrollment:
         self._service: EnrollmentService | None = None
         self._backups: Backups | None = None
         self._reunion: RestoreRejoin | None = None
+        self._renewal: Renewal | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
@@ -103,6 +104,10 @@ class Enrollment:
         """For the findings."""
         return BackupStatus() if self._backups is None else self._backups.status()
 
+    def renewal_error(self) -> str:
+        """Return why no server renews this client's enrollment; empty if one does."""
+        return "" if self._renewal is None else self._renewal.error
+
     def start(self, tasks: TaskOwner, node: Node, find: Find, fatal: Callable[[BaseException], None]) -> None:
         """Start the background work, once the node's gossip pool runs."""
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
@@ -112,6 +117,7 @@ class Enrollment:
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
         survivor = Survivor(options, env, log, identity_store, exchange, census, lan, record, fatal=fatal)
+        self._renewal = renewal
         tasks.start(renewal.keep(), "enrollment's file")
         if options.enrollment.ca_copy:
             tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, log), "copy of the CA")

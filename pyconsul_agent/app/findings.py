@@ -12,25 +12,31 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.agent.findings.kinds import KINDS
 from pyconsul_agent.agent.findings.ledger import FindingTracker
+from pyconsul_agent.agent.findings.strain import Strain
 from pyconsul_agent.app.certificates import CertificateInspector
+from pyconsul_agent.app.disk_probe import DiskProbe
 from pyconsul_agent.client.node import ClientNode
-from pyconsul_agent.config.options import SET_ASIDE, Options
+from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
-from pyconsul_agent.record import replace
+from pyconsul_agent.interfaces.http.server.transport import HTTPServer
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.runtime.gossip.reports import ReceivedReport
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus, release_of
 from pyconsul_agent.structs.methods import STATUS_LEADER
-from pyconsul_agent.structs.observations import ACLS_OFF, BackupStatus, Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, BackupStatus, BrokenLink, Observations, Peer
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.registry import Registry
 from pyconsul_agent.wire.netrpc import without_wrapping
 
 if TYPE_CHECKING:
+    from pyconsul_agent.app.enrollment import Enrollment
     from pyconsul_agent.server.node import ServerNode
 
 INTERVAL_S = 5.0
@@ -40,6 +46,8 @@ MEMBERS_PER_INTERVAL = 64
 """For each so many members the pauses grow by their length, so a server's packets per second are bounded."""
 RECENT_INTERVALS = 3
 """For so many intervals an answer counts."""
+VALID_INTERVALS = 4
+"""For this many intervals other agents receive the result of a check."""
 REUSED_S = 1.0
 """A request is answered from a look that is no older."""
 WIDE_S = 60.0
@@ -47,9 +55,22 @@ WIDE_S = 60.0
 RECHECK_S = 10.0
 """Between two checks of the agent's tokens, and two attempts at what was refused that requests bring about."""
 PATIENCE_S = 1.5
-"""For each call, and for the disk."""
+"""For each call."""
 CATCH_UP_S = 20.0
 """In this time an enrolled machine with an old gossip key has fetched the new one, or has learned of its removal."""
+
+
+class FindingSources(Record, kw_only=True):
+    """The parts of an agent that the findings examine. Functions stand for values that change or are created later."""
+
+    certificates: CertificateInspector
+    tokens: OwnTokens
+    sync: AntiEntropy
+    strain: Strain
+    http: Callable[[], HTTPServer]
+    join_error: Callable[[], str]
+    reload_error: Callable[[], str]
+    enrollment: Enrollment | None
 
 
 class Findings:
@@ -61,22 +82,19 @@ class Findings:
         env: Env,
         node: ServerNode | ClientNode,
         registry: Registry,
-        *,
-        certificates: CertificateInspector,
-        tokens: OwnTokens,
-        sync: AntiEntropy,
-        join_error: Callable[[], str],
-        backups: Callable[[], BackupStatus] | None = None,
+        log: Log,
+        sources: FindingSources,
     ) -> None:
         self._options = options
         self._env = env
         self._node = node
         self._registry = registry
-        self._certificates = certificates
-        self._tokens = tokens
-        self._sync = sync
-        self._join_error = join_error
-        self._backups = backups or BackupStatus
+        self._sources = sources
+        self._certificates = sources.certificates
+        self._tokens = sources.tokens
+        self._sync = sources.sync
+        self._backups = sources.enrollment.backup_status if sources.enrollment else BackupStatus
+        self._disk = DiskProbe(options, env, log) if options.data_dir else None
         self._ledger = FindingTracker()
         self._turn = asyncio.Lock()
         self._scale = 1
@@ -88,10 +106,15 @@ class Findings:
 
     async def run(self) -> None:
         """Until cancelled."""
-        while True:
-            async with self._turn:
-                await self._look()
-            await sleep((QUICK_INTERVAL_S if self._ledger.is_settling else INTERVAL_S) * self._scale)
+        try:
+            while True:
+                async with self._turn:
+                    await self._look()
+                await sleep((QUICK_INTERVAL_S if self._ledger.is_settling else INTERVAL_S) * self._scale)
+        finally:
+            disk, self._disk = self._disk, None  # a request during the shutdown must not start another job
+            if disk is not None:
+                await disk.close()
 
     async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """The findings of a look at all members that has just been taken, for somebody who may read such nodes."""
@@ -120,15 +143,17 @@ class Findings:
         asked_at = clock.monotonic()
         await node.reports.ask([each for each in others if each.status is MemberStatus.ALIVE and release_of(each)])
         seen = Observations(node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None)
-        for observe in (self._with_leader, self._with_tokens, self._with_disk):
-            seen = await observe(seen)
+        seen = await self._with_tokens(await self._with_leader(seen))
+        if self._disk is not None:
+            seen = await self._disk.observe(seen)
         if not isinstance(node, ClientNode):
             seen = replace(seen, server=await node.observer.observe())
         seen = replace(
-            seen,
+            self._with_strain(seen),
+            has_leader_report=seen.server.leads or any(self._reports_leading(member) for member in others),
             wall_s=clock.wall_ns() / 1e9,
             peers=tuple(self._peer(member, asked_at) for member in others),
-            join_error=self._join_error() if is_alone else "",
+            join_error=self._sources.join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
             wrong_keys=node.wrong_keys(CATCH_UP_S if seen.is_enrolled else 0.0),
             lifetimes=tuple(self._certificates.lifetimes()),
@@ -148,15 +173,24 @@ class Findings:
             leads=seen.server.leads,
             acls=seen.acls,
             certificate_ends=self._certificates.issued_ends(),
+            valid_s=VALID_INTERVALS * INTERVAL_S * self._scale,
         )
         self._measure()
         if seen.backups.age_s is not None:
             self._registry.gauge("backup.age_seconds", seen.backups.age_s)
 
-    def _peer(self, member: Member, asked_at: float) -> Peer:
+    def _recent_report(self, member: Member) -> ReceivedReport | None:
         heard = self._node.reports.heard.get(member.name)
         if heard and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._scale:
-            heard = None
+            return None
+        return heard
+
+    def _reports_leading(self, member: Member) -> bool:
+        heard = self._recent_report(member)
+        return heard is not None and heard.report.leads
+
+    def _peer(self, member: Member, asked_at: float) -> Peer:
+        heard = self._recent_report(member)
         report = heard.report if heard else None
         if report and report.leads and report.stamp < asked_at:  # its faults still count, but not its good news
             report = replace(report, leads=False)
@@ -165,6 +199,7 @@ class Findings:
             status=member.status,
             is_server=_is_server(member),
             can_report=bool(release_of(member)),
+            has_probes=report is None or report.has_probes,
             report=report,
             clock_ahead_s=heard.clock_ahead_s if heard else None,
             lapses=self._node.reports.lapses(member.name),
@@ -200,6 +235,8 @@ class Findings:
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
             reason = f"{', '.join(sorted(leaders))} answered without one"
+        if not self._options.server and leaders and (first := servers[0].name) in errors:
+            seen = replace(seen, broken_link_in_use=BrokenLink(seen.node, first, errors[first]))
         return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
 
     async def _with_tokens(self, seen: Observations) -> Observations:
@@ -226,22 +263,20 @@ class Findings:
         external = self._options.external_checks
         return used | ({"external_checks.token": external.token} if external.enabled and external.token else {})
 
-    async def _with_disk(self, seen: Observations) -> Observations:
-        if not (folder := self._options.data_dir):
-            return seen
-        files, raft = self._env.files, f"{folder}/raft"
-
-        def look() -> Observations:
-            was_server = not seen.is_server and files.is_dir(raft)
-            names = files.list_dir(folder) if self._options.enrolled else ()
-            set_aside = tuple(f"{folder}/{name}" for name in names if name.startswith(SET_ASIDE))
-            return replace(seen, disk=files.space(folder), unused_raft=raft if was_server else "", set_aside=set_aside)
-
-        try:
-            async with timeout(PATIENCE_S):
-                return await self._env.blocking(look)
-        except OSError as error:
-            return replace(seen, unseen=(*seen.unseen, f"its disk ({error.strerror or 'no answer in time'})"))
+    def _with_strain(self, seen: Observations) -> Observations:
+        sources, now = self._sources, self._env.clock.monotonic()
+        http = sources.http()
+        limits = sources.strain.limits_reached({**http.limit_log.refused, **self._node.refusal_totals()}, now)
+        if http.is_refusing:
+            limits = tuple(dict.fromkeys((*http.limit_log.refused, *limits)))
+        return replace(
+            seen,
+            lacks_descriptors=sources.strain.lacks_descriptors(now),
+            limits_reached=limits,
+            loop_late_s=sources.strain.loop_late_s(now),
+            reload_error=sources.reload_error(),
+            renewal_error=sources.enrollment.renewal_error() if sources.enrollment else "",
+        )
 
 
 async def _exists(look_up: Awaitable[object]) -> bool | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
+from pyconsul_agent.agent.findings.strain import Strain
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -47,6 +48,7 @@ class Metrics:
         )
         self.http = HTTPMeter(self.registry, node=node, names_of_1_9=not options.disable_compat_1_9)
         self.parts = Instruments(self.registry, node=node)
+        self.strain = Strain()
         self._log = log
         self._lag_s = 0.0
         self._was_full = False
@@ -74,8 +76,10 @@ class Metrics:
             while (left := due - now()) > 0:
                 wanted = now() + min(LAG_PROBE_S, left)
                 await sleep(min(LAG_PROBE_S, left))
-                self._lag_s = max(self._lag_s, now() - wanted)
-                self._was_full = self._was_full or not self._env.host.takes_clients()
+                late_s, has_descriptors = now() - wanted, self._env.host.takes_clients()
+                self._lag_s = max(self._lag_s, late_s)
+                self._was_full = self._was_full or not has_descriptors
+                self.strain.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
                 self.http.settle()
                 self.parts.dns.settle()
                 self.registry.roll()

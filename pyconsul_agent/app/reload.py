@@ -48,6 +48,8 @@ class Reloader:
         self._notices = notices
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
+        self.error = ""
+        """Why the configuration files were refused at the last reload; empty after a reload that succeeded."""
 
     def request(self) -> None:
         """Reload soon. Requests that come before it begins are one."""
@@ -80,7 +82,11 @@ class Reloader:
                 await self._reload()
             except (ConfigError, OSError, ValueError) as error:
                 self._log.error("Reload config failed", error=str(error))
+                if self._reread is not None:
+                    self.error = str(error)
                 raise ConfigError(str(error)) from None
+            else:
+                self.error = ""
             finally:
                 self._notices.ready()
 

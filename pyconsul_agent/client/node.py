@@ -293,6 +293,10 @@ class ClientNode(LanMember):
         reason = "" if self._router.servers else "No known Consul servers"
         return Diagnosis(role="Client", reason=reason, servers=servers)
 
+    def refusal_totals(self) -> Mapping[str, int]:
+        """Return how many calls each limit has refused, by its configuration key."""
+        return self._router.limit_log.refused
+
     def servers_to_call(self) -> Sequence[ServerAddress]:
         """Whom this agent depends on, the one in use first."""
         return self._router.servers

@@ -63,7 +63,7 @@ class Router:
         self._node_count = node_count
         self._admit = admit
         self._hold_timeout_s = hold_timeout_s
-        self._limit_log = LimitLog(clock.monotonic, log.warn, "RPC rate limit exceeded")
+        self.limit_log = LimitLog(clock.monotonic, log.warn, "RPC rate limit exceeded")
         self._list = ServerList(random)
         self._tasks = TaskOwner(log)
         self.lacks_leader = False
@@ -144,7 +144,7 @@ class Router:
 
     def _count_call(self) -> None:
         if not self._admit():
-            self._limit_log.met("this agent", "limits.rpc_rate")
+            self.limit_log.met("this agent", "limits.rpc_rate")
             raise RPCRateExceeded
 
     def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:

@@ -18,12 +18,16 @@ class PeerQuotas:
         self.total = 0
         self._held: dict[str, int] = {}
 
+    def is_full(self, address: str) -> bool:
+        """Return whether `take` would refuse this address."""
+        held, free = self._held.get(address, 0), self.total_max - self.total
+        return free <= 0 or 0 < self.each_max <= held or (held >= FEW and free <= self.total_max // RESERVED_PART)
+
     def take(self, address: str) -> bool:
         """Count one more place of `address`; False if it may not have one."""
-        held, free = self._held.get(address, 0), self.total_max - self.total
-        if free <= 0 or 0 < self.each_max <= held or (held >= FEW and free <= self.total_max // RESERVED_PART):
+        if self.is_full(address):
             return False
-        self._held[address] = held + 1
+        self._held[address] = self._held.get(address, 0) + 1
         self.total += 1
         return True
 

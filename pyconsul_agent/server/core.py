@@ -24,6 +24,7 @@ from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.server.evidence.collector import EvidenceCollector
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
@@ -47,6 +48,7 @@ class Core(Record):
     machine: StateMachine
     raft: RaftNode
     agreed_time: AgreedTime
+    evidence: EvidenceCollector
     history: JournalLifecycle
     dialer: ServerDialer
     pool: RPCPool
@@ -113,6 +115,7 @@ def make_core(
         machine=machine,
         raft=raft,
         agreed_time=agreed_time,
+        evidence=EvidenceCollector(config, raft, directory, dialer, env.clock, log.named("evidence")),
         history=JournalLifecycle(config, env, machine, raft, ask, log.named("history"), agreed_time),
         dialer=dialer,
         pool=pool,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance
+from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import kind_of
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -88,11 +88,7 @@ class ServerMeasures:
         server_states = self._server_states() if raft.is_leader else {}
         had_judged, self._has_judged = self._has_judged, bool(server_states)
         if server_states or had_judged:  # zeros once, or what a former leader saw would stay on show
-            yield (
-                "autopilot.healthy",
-                float(bool(server_states) and all(each.healthy for each in server_states.values())),
-                {},
-            )
+            yield "autopilot.healthy", float(all_healthy(server_states)), {}
             yield "autopilot.failure_tolerance", failure_tolerance(server_states.values()), {}
         if raft.is_leader:
             yield "session_ttl.active", self._sessions(), {}

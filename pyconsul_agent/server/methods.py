@@ -83,7 +83,7 @@ def offered(
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
     families: Sequence[Family] = (
-        Status(raft, raft, raft.position),
+        Status(raft, raft, core.evidence.stats),
         Catalog(store, raft, blocking, near, datacenters.names, gate),
         Health(store, blocking, near),
         KeyValues(store, raft, blocking, now, ready=consistency.ready),

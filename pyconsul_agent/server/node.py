@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.access import SNAPSHOT
@@ -39,6 +39,7 @@ from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerMeasures
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
 from pyconsul_agent.server.leader.loop import LeaderLoop
+from pyconsul_agent.server.leader.server_health import ServerState, if_recent
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
@@ -95,9 +96,12 @@ class ServerNode(ServerDelegate):
         def remote(method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
             return dispatcher.call(method, request)
 
+        def server_states() -> Mapping[str, ServerState]:
+            return if_recent(autopilot.server_states, env.clock.monotonic())
+
         self._access = access = access_control(core, remote, web)
         methods = offered(
-            core, consistency, timers, lambda: autopilot.server_states, forwarder, remote,
+            core, consistency, timers, server_states, forwarder, remote,
             lambda name: self._leader.introduce(name), access, http,
         )  # fmt: skip
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
@@ -123,14 +127,14 @@ class ServerNode(ServerDelegate):
         diverging = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
         ).lines
-        self.observer = ServerObserver(core, lambda: autopilot.server_states, diverging, self._enrolling)
+        self.observer = ServerObserver(core, server_states, diverging, self._enrolling)
         super().__init__(
             core,
             dispatcher,
             MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
             self._make_snapshots(core, consistency, access.admit),
             ServerMeasures(
-                core.raft, lambda: core.store, core.lan.members, lambda: autopilot.server_states, lambda: len(timers),
+                core.raft, lambda: core.store, core.lan.members, server_states, lambda: len(timers),
                 datacenter=config.datacenter, journal=core.history.journal,
             ),
             LeaderWatch(
@@ -194,6 +198,10 @@ class ServerNode(ServerDelegate):
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         await self._streaming.transfer_leader(request)
 
+    def refusal_totals(self) -> Mapping[str, int]:
+        """Return how many connections and calls each limit has refused, by its configuration key."""
+        return self._rpc.limit_log.refused + self._service.limiter.limit_log.refused
+
     def set_request_rates(self, rates: RequestRates) -> None:
         """Other `limits.request_limits` (reload)."""
         self._service.limiter.use(rates)
@@ -222,6 +230,7 @@ class ServerNode(ServerDelegate):
         self._watcher.start(self._lan)
         await self._search.start()
         self._tasks.start(self._leader_watch.run(), "leader watch")
+        self._tasks.start(self._core.evidence.run(), "evidence of health")
         # A leader has duties toward the pool: they begin now, also those of one elected before there was a pool.
         self._raft.on_leadership(self._leader.leadership)
         if self._raft.is_leader:

@@ -6,12 +6,15 @@ from collections.abc import Callable, Iterator, Mapping
 
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.leader.server_health import ServerState
+from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
 from pyconsul_agent.server.protocols import ServerEnrollment
+from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.observations import JudgedServer, Lifetime, ServerObservations
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.observations import BrokenLink, JudgedServer, Lifetime, ServerObservations
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
 
@@ -38,6 +41,8 @@ class ServerObserver:
         self._divergence = divergence
         self._scan_due = 0.0
         self._scanned_index = -1
+        self._enrolled: tuple[str, ...] = ()
+        self._enrolled_version: tuple[int, int] | None = None
         self._unattended: Mapping[str, str] = {}
         self._diverging: tuple[str, ...] = ()
         self._lifetimes: tuple[Lifetime, ...] = ()
@@ -46,20 +51,46 @@ class ServerObserver:
         """As of now; what the state tells, as of the last scan."""
         core = self._core
         await self._scan()
-        leads = core.raft.is_leader
+        leads, now = core.raft.is_leader, core.env.clock.monotonic()
+        states = list(self._server_states().values()) if leads else []
+        commits = core.evidence.commits
         return ServerObservations(
             leads=leads,
-            judged=tuple(
-                JudgedServer(each.name or each.address, each.has_vote, each.silence, each.lag)
-                for each in (self._server_states().values() if leads else ())
-            ),
+            judged=tuple(JudgedServer(_name(each), each.has_vote, each.silence, each.lag) for each in states),
             expected_servers=core.config.expect,
+            enrolled_servers=self._enrolled_servers() if leads else (),
+            failure_tolerance=failure_tolerance(states) if states else None,
+            broken_links=tuple(_links_between(states) if leads else self._own_broken_links()),
+            commit_stalled_s=commits.stopwatch.stalled_s(now) if leads else 0.0,
+            commit_slow_s=commits.stopwatch.slow_s(now) if leads else 0.0,
+            elections=commits.recent_elections(),
             divergence=self._diverging,
             journal_fails=bool(core.history.trouble),
-            lacks_connect_ca=leads and core.config.connect_enabled and not len(core.store.tables.ca_roots),
+            lacks_connect_ca=leads and self._lacks_connect_ca(),
             lifetimes=self._lifetimes,
             unattended=self._unattended,
         )
+
+    def _enrolled_servers(self) -> tuple[str, ...]:
+        """Return their names. Reading them decodes every machine's row, so it is repeated only after a change."""
+        store = self._core.store
+        version = store.generation, store.index(SYSTEM_METADATA)
+        if self._enrolling is not None and version != self._enrolled_version:
+            self._enrolled, self._enrolled_version = tuple(self._enrolling.server_names()), version
+        return self._enrolled
+
+    def _own_broken_links(self) -> Iterator[BrokenLink]:
+        core = self._core
+        for server_id, error in core.evidence.links.links().items():
+            if error and (target := core.directory.by_id(server_id)) is not None:
+                yield BrokenLink(core.config.node_name, target.name, error)
+
+    def _lacks_connect_ca(self) -> bool:
+        """Return whether there should be a CA and there is none. With `-dev` it is created at its first use."""
+        config, store = self._core.config, self._core.store
+        if not config.connect_enabled or len(store.tables.ca_roots):
+            return False
+        return not config.ca_on_demand or connect_ca.config(store, WatchSet())[1] is not None
 
     async def _scan(self) -> None:
         core = self._core
@@ -73,6 +104,15 @@ class ServerObserver:
             self._lifetimes = (*_connect_lifetimes(core.store), *issued)
             self._unattended = await paced(unattended(core.store))
             self._scanned_index = index
+
+
+def _name(server: ServerState) -> str:
+    return server.name or server.address
+
+
+def _links_between(servers: list[ServerState]) -> Iterator[BrokenLink]:
+    for link in unproven_links(servers):
+        yield BrokenLink(_name(link.source), _name(link.target), link.error)
 
 
 def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:

@@ -152,6 +152,9 @@ class ServerEnrollment(Protocol):
     async def save_before_restore(self) -> str:
         """Save an encrypted backup, and return its path. Raises OSError and ConsulError."""
 
+    def server_names(self) -> Iterable[str]:
+        """Return the names of the enrolled servers, except those that are being removed."""
+
     async def establish(self) -> None:
         """What a new leader writes before it answers."""
 

@@ -36,7 +36,7 @@ class RequestLimiter:
         self._now = now
         self._is_leader = is_leader
         self._meter = meter
-        self._limit_log = LimitLog(now, log.warn, "RPC exceeded allowed rate limit")
+        self.limit_log = LimitLog(now, log.warn, "RPC exceeded allowed rate limit")
         self._reads, self._writes = TokenBucket(-1, 0, now()), TokenBucket(-1, 0, now())
         self.use(rates)
 
@@ -58,6 +58,14 @@ class RequestLimiter:
         self._meter.over_limit(kind, self._mode)
         key = f"limits.request_limits.{'read' if is_read else 'write'}_rate"
         client = source.rpartition(":")[0] or source
-        self._limit_log.met(client, key, rpc=method_name, source_addr=source, limit_type=kind, limit_enforced=enforced)
+        self.limit_log.met(
+            client,
+            key,
+            is_refused=enforced,
+            rpc=method_name,
+            source_addr=source,
+            limit_type=kind,
+            limit_enforced=enforced,
+        )
         if enforced:
             raise RPCError(RETRY_LATER if not is_read and self._is_leader() else RETRY_ELSEWHERE)

@@ -39,6 +39,8 @@ class Report(GoStruct):
     """How many more did not fit into the packet."""
     certificate_ends: int = later("CertificateEnds", default=0)
     """Of the certificate that the cluster issued to the sender, in Unix seconds; left out without one."""
+    has_probes: bool = later("Probes", default=False)
+    """Whether the sender's release checks commits, links and disk writes. 0.3.0 does not."""
 
 
 class Peer(Record, kw_only=True):
@@ -48,6 +50,7 @@ class Peer(Record, kw_only=True):
     status: MemberStatus = MemberStatus.ALIVE
     is_server: bool = False
     can_report: bool = True
+    has_probes: bool = True
     report: Report | None = None
     clock_ahead_s: float | None = None
     lapses: int = 0
@@ -77,6 +80,14 @@ class JudgedServer(Record):
     lag: str = ""
 
 
+class BrokenLink(Record):
+    """A connection to a server port that fails, by the names of the two nodes."""
+
+    source: str
+    target: str
+    error: str
+
+
 class BackupStatus(Record, kw_only=True):
     """The backups of an enrolled server. `age_s` is that of the newest verified one, `failure` of the last attempt."""
 
@@ -94,6 +105,16 @@ class ServerObservations(Record, kw_only=True):
     judged: tuple[JudgedServer, ...] = ()
     """Empty unless it leads and has asked the servers."""
     expected_servers: int = 0
+    enrolled_servers: tuple[str, ...] = ()
+    failure_tolerance: int | None = None
+    """Autopilot's, if this server leads."""
+    broken_links: tuple[BrokenLink, ...] = ()
+    """Its own, and on the leader those of all servers."""
+    commit_stalled_s: float = 0.0
+    commit_slow_s: float = 0.0
+    """Both are 0 unless it leads and its commits are that late."""
+    elections: int = 0
+    """The length of the current series of elections."""
     divergence: tuple[str, ...] = ()
     journal_fails: bool = False
     lacks_connect_ca: bool = False
@@ -115,6 +136,10 @@ class Observations(Record, kw_only=True):
     """Why it knows no leader."""
     call_errors: Mapping[str, str] = field(default_factory=dict)
     """By server, if none of those that were called has answered."""
+    broken_link_in_use: BrokenLink | None = None
+    """To the server that a client uses, while another server responds."""
+    has_leader_report: bool = True
+    """Whether this agent leads, or has a recent report from a server that does."""
     join_error: str = ""
     """Of the last join, while it knows no living member."""
     name_taken_by: str = ""
@@ -135,11 +160,21 @@ class Observations(Record, kw_only=True):
     """What the servers do not register, and their answer."""
     disk: tuple[int, int] | None = None
     """Free and total bytes of the data directory."""
+    disk_stalled_s: float = 0.0
+    disk_slow_s: float = 0.0
+    disk_error: str = ""
+    """Why the last test write failed."""
     unused_raft: str = ""
     """A server's folder in a client's data directory."""
     is_trial: bool = False
     set_aside: tuple[str, ...] = ()
     """The folders with a server's data from before a restore."""
     backups: BackupStatus = field(default_factory=BackupStatus)
+    lacks_descriptors: bool = False
+    limits_reached: tuple[str, ...] = ()
+    """The configuration keys of the limits that have recently refused a request."""
+    loop_late_s: float = 0.0
+    reload_error: str = ""
+    renewal_error: str = ""
     unseen: tuple[str, ...] = ()
     """What could not be observed."""

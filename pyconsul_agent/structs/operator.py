@@ -117,12 +117,22 @@ class RaftConfigurationResponse(GoStruct):
     index: int = wire("Index", default=0)
 
 
+class ServerEvidence(GoStruct):
+    """What a pyconsul server adds to its `RaftStats`. Consul ignores it."""
+
+    durable_index: int = wire("DurableIndex", default=0)
+    links: Mapping[str, str] | None = wire("Links", default=None)
+    """The recent connection attempts to other servers by ID: an error, or an empty string for success."""
+    commits_stalled: bool = wire("CommitsStalled", default=False)
+
+
 class RaftStats(GoStruct):
     """A server's last contact with the leader and the end of its log, as it reports them to autopilot."""
 
     last_contact: str = wire("LastContact", default="")
     last_term: int = wire("LastTerm", default=0)
     last_index: int = wire("LastIndex", default=0)
+    evidence: ServerEvidence | None = later("Evidence", default=None)
 
 
 class KeyringResponse(GoStruct):

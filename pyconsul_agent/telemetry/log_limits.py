@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 from pyconsul_agent.bounded import BoundedCache
@@ -53,8 +54,14 @@ class OnceLog:
 
 
 class LimitLog(OnceLog):
-    """Names a client that meets a limit."""
+    """Logs the clients that reach a limit. `refused` counts the refusals by the limit's configuration key."""
 
-    def met(self, client: str, key: str, **pairs: object) -> None:
-        """`key` is the option that raises the limit."""
+    def __init__(self, now: Callable[[], float], write: Callable[..., None], message: str) -> None:
+        super().__init__(now, write, message)
+        self.refused: Counter[str] = Counter()
+
+    def met(self, client: str, key: str, *, is_refused: bool = True, **pairs: object) -> None:
+        """Record that a client has reached a limit. `key` is the option that raises it."""
+        if is_refused:
+            self.refused[key] += 1
         self.say((client, key), client=client, key=key, **pairs)

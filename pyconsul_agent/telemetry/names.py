@@ -26,9 +26,9 @@ _USAGE = (
 )
 GAUGES = _all(
     "gauge",
-    ("agent.findings", "ours: what `/v1/status/diagnosis` lists, labels kind and severity; 0 after the cure"),
-    ("autopilot.failure_tolerance", "voters that may fail before the quorum is lost; on the leader"),
-    ("autopilot.healthy", "1 when autopilot holds every server for healthy; on the leader"),
+    ("agent.findings", "ours: what `/v1/status/diagnosis` lists, labels kind and severity; 0 once it is fixed"),
+    ("autopilot.failure_tolerance", "voters that may fail, whichever they are, without stopping writes; on the leader"),
+    ("autopilot.healthy", "1 if all servers store the log and can reach each other; on the leader"),
     ("backup.age_seconds", "ours: age of the newest verified backup; on enrolled servers that have one"),
     ("history.bytes", "size of the journal that counts against history.max_bytes; on servers"),
     ("history.failing", "1 while the journal cannot be written; on servers"),

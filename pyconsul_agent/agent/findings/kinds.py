@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pyconsul_agent.record import Record
 
 HOLD_S = 4.0
+RENEWAL_HOLD_S = 15.0
+"""Longer than an election or the restart of a server."""
 HANDOVER_S = 12.0
 """A former leader answers as one until its next look."""
 
@@ -37,6 +39,14 @@ _CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate 
 KINDS: Mapping[str, Kind] = {
     "clock-skew": Kind("Synchronize the machine's clock."),
     "disk-space": Kind("Free space on that disk, or enlarge it."),
+    "disk-stalled": Kind("Check that disk and the kernel's log. If it is a server, stop it until the disk works."),
+    "disk-failing": Kind("Check that the data directory exists and is writable, and read the kernel's log."),
+    "disk-slow": Kind("Reduce the other load on that disk, or move the data directory to a faster one."),
+    "descriptors-exhausted": Kind(
+        "Find the program that holds the connections, or raise the agent's limit (LimitNOFILE=, --ulimit nofile=)."
+    ),
+    "event-loop-late": Kind("Give the agent more processor time, and check that its machine does not swap."),
+    "limit-reached": Kind("The agent's log names the client. Fix that program, or raise the limit and reload."),
     "ca-expired": _NEW_CA,
     "ca-not-yet-valid": _CHECK_CLOCK,
     "certificate-expired": _NEW_CERTIFICATE,
@@ -57,12 +67,16 @@ KINDS: Mapping[str, Kind] = {
     "server-missing": Kind(
         "Read that server's log and start it, or replace it; `force-leave -prune` forgets one that is gone for good."
     ),
+    "link-broken": Kind("Open port 8300 between these machines in both directions, and check their TLS.", HOLD_S),
     "server-lagging": Kind("Check that server's disk, load and network.", HOLD_S),
     "servers-unreachable": Kind("Check that port 8300 of the servers is open, and that all agents agree on TLS."),
     "no-leader": Kind(
         "If other agents know a leader, repair this one's connection to it. Otherwise bring a majority of the servers "
         "back; the recipe for a lost quorum is for servers that are gone for good."
     ),
+    "commits-stalled": Kind("Check the servers' disks and the network between them. Stop a server whose disk hangs."),
+    "commits-slow": Kind("Check the disks and the load of the servers, and the network between them."),
+    "elections-repeated": Kind("Check the disks and the load of the servers, and the network between them."),
     "token-missing": Kind("Create a token with the node's identity, and set it with `acl set-agent-token agent`."),
     "token-unknown": Kind("Create a new token, and set it with `acl set-agent-token` or in the configuration."),
     "token-too-weak": Kind("Give acl.tokens.agent write access to the node, as its node identity does."),
@@ -79,6 +93,14 @@ KINDS: Mapping[str, Kind] = {
         "`connect ca set-config -force-without-cross-signing` and a new key."
     ),
     "credentials-expired": _NEW_CREDENTIALS,
+    "renewal-failing": Kind(
+        "Check its clock and its connection to port 8300 of the servers. If they refuse it, enroll it again.",
+        RENEWAL_HOLD_S,
+    ),
+    "reload-failed": Kind(
+        "Fix the configuration or the permissions of its files, and reload the agent before you restart it.",
+        public="Its last reload failed, so its next start may fail too. `troubleshoot` on its machine shows the error.",
+    ),
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from pyconsul_agent.agent.findings.fault import Fault
 from pyconsul_agent.agent.findings.kinds import ENROLLED_ACTIONS, KINDS, OTHER
-from pyconsul_agent.agent.findings.rules import Fault, faults_of_peers, own_faults
+from pyconsul_agent.agent.findings.rules import faults_of_peers, own_faults
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, Finding
@@ -19,6 +20,8 @@ AGE_S_MAX = 10 * 365 * 86_400
 SETTLING_KINDS = ("no-leader", "not-observed", "servers-unreachable", "join-failed")
 SETTLING_S = 20
 """These are there at each start or election, and for no longer than this."""
+SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
+"""These add nothing to `server-silent` for the same node."""
 ORDER = {kind: place for place, kind in enumerate(KINDS)}
 
 Key = tuple[str, str, str]
@@ -112,7 +115,9 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
         news = [fault for fault in source if (fault.kind, fault.node) not in known]
         merged += news
         known.update((fault.kind, fault.node) for fault in news)
-    merged = [fault for fault in merged if fault.kind != "agent-silent" or ("server-silent", fault.node) not in known]
+    merged = [
+        fault for fault in merged if fault.kind not in SIGNS_OF_SILENCE or ("server-silent", fault.node) not in known
+    ]
     if ("no-leader", seen.node) in known and _nobody_leads(seen):
         return _one_lack_of_leader(merged, seen)
     return merged

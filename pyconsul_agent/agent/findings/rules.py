@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.agent.findings import progress_rules
+from pyconsul_agent.agent.findings.fault import Fault
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
@@ -26,17 +27,6 @@ LAPSES_WARNED = 3
 KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
 ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 TLS_ERRORS = ("x509: ", "tls: ")
-
-
-class Fault(Record):
-    """`subject` tells several of one kind and node apart; `age_s` is how long another agent has known it."""
-
-    kind: str
-    severity: str
-    node: str
-    summary: str
-    subject: str = ""
-    age_s: float = 0.0
 
 
 def _lifetimes(seen: Observations) -> Iterator[Fault]:
@@ -114,32 +104,52 @@ def _other_leader(seen: Observations) -> Iterator[Fault]:
 def _servers(seen: Observations) -> Iterator[Fault]:
     judged = seen.server.judged
     if seen.server.leads and not judged:
-        yield Fault("not-observed", UNKNOWN, seen.node, "The new leader has not asked the servers yet.", "servers")
+        yield Fault(
+            "not-observed", UNKNOWN, seen.node, "It leads, but has not checked the servers recently.", "servers"
+        )
     for server in judged:
         if server.silence:
             yield Fault("server-silent", CRITICAL, server.name, f"It does not answer the leader ({server.silence}).")
         elif server.lag:
-            yield Fault("server-lagging", WARNING, server.name, f"It does not keep up with the leader: {server.lag}.")
+            yield Fault("server-lagging", WARNING, server.name, f"It does not keep up with the cluster: {server.lag}.")
 
 
 def _tolerance(seen: Observations) -> Iterator[Fault]:
-    """Autopilot makes a dead server `left` within seconds, so who has left counts until there are enough again."""
-    judged, expected = seen.server.judged, seen.server.expected_servers
-    if not judged or max(len(judged), expected) < 2:
+    server = seen.server
+    if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
-    voters = [server for server in judged if server.is_voter]
+    voters = [each for each in server.judged if each.is_voter]
     healthy, quorum = sum(not (each.silence or each.lag) for each in voters), len(voters) // 2 + 1
     if healthy <= quorum:
         summary = f"The next server that fails stops the cluster: healthy voters {healthy}, needed {quorum}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
-    if len(judged) < expected:
-        present = {server.name for server in judged}
-        for peer in seen.peers:
-            if peer.is_server and peer.status is MemberStatus.LEFT and peer.name not in present:
-                summary = f"It has left or was removed as dead, which leaves {len(judged)} of {expected} servers."
-                yield Fault(
-                    "server-missing", CRITICAL if len(judged) < SERVERS_ADVISED else WARNING, peer.name, summary
-                )
+    elif server.failure_tolerance == 0 and not server.commit_stalled_s:
+        summary = "The next server that fails can stop the cluster: not all voters can connect to each other."
+        yield Fault("no-failure-tolerance", WARNING, "", summary)
+
+
+def _missing_servers(seen: Observations) -> Iterator[Fault]:
+    """Report the servers that Raft should have and does not. Autopilot removes a dead one within seconds."""
+    server = seen.server
+    if not server.judged:
+        return
+    present = {each.name.lower() for each in server.judged}
+    if server.enrolled_servers:
+        # A living server is about to be added. If it is not, it reports that it has no leader.
+        present.update(peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE)
+        expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
+        cause = "It is enrolled as a server, but is not part of the cluster"
+    elif len(server.judged) < server.expected_servers:
+        expected = server.expected_servers
+        candidates = [peer.name for peer in seen.peers if peer.is_server and peer.status is MemberStatus.LEFT]
+        cause = "It has left or was removed as dead"
+    else:
+        return
+    severity = CRITICAL if len(server.judged) < SERVERS_ADVISED else WARNING
+    summary = f"{cause}, which leaves {len(server.judged)} of {expected} servers."
+    for name in candidates:
+        if name.lower() not in present:
+            yield Fault("server-missing", severity, name, summary)
 
 
 def _tokens(seen: Observations) -> Iterator[Fault]:
@@ -214,9 +224,26 @@ def _unseen(seen: Observations) -> Iterator[Fault]:
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
-    _lifetimes, _certificates, _calls, _gossip, _leader, _other_leader, _servers, _tolerance, _tokens, _registrations,
-    _storage, _backups, _state, _unseen,
-)  # fmt: skip
+    _lifetimes,
+    _certificates,
+    _calls,
+    _gossip,
+    _leader,
+    _other_leader,
+    _servers,
+    _tolerance,
+    _missing_servers,
+    _tokens,
+    _registrations,
+    _storage,
+    _backups,
+    _state,
+    progress_rules.commits,
+    progress_rules.links,
+    progress_rules.disk_writes,
+    progress_rules.applications,
+    _unseen,
+)
 
 
 def own_faults(seen: Observations) -> list[Fault]:
@@ -226,7 +253,17 @@ def own_faults(seen: Observations) -> list[Fault]:
 
 def faults_of_peers(seen: Observations) -> list[Fault]:
     """What follows from the other members' answers and silence. Every agent works that out for itself."""
-    return [*(fault for peer in seen.peers for fault in _of_peer(peer, seen.node)), *_clocks(seen)]
+    of_members = [fault for peer in seen.peers for fault in _of_peer(peer, seen.node)]
+    return [*of_members, *_unconfirmed_commits(seen), *_clocks(seen)]
+
+
+def _unconfirmed_commits(seen: Observations) -> Iterator[Fault]:
+    """Report that no leader vouches for the cluster, unless another finding already explains why."""
+    if seen.has_leader_report or seen.leaderless or seen.call_errors:
+        return
+    if all(peer.report for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE):
+        summary = f"No leader has reported to {seen.node}, so it is not known whether writes are committed."
+        yield Fault("not-observed", UNKNOWN, "", summary, "commits")
 
 
 def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
@@ -244,6 +281,9 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
     elif peer.report.omitted:
         summary = f"It has {peer.report.omitted} more findings, which `troubleshoot` on its machine shows."
         yield Fault("not-observed", UNKNOWN, peer.name, summary, "omitted")
+    if peer.is_server and not peer.has_probes:
+        summary = "It runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
+        yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
     if peer.lapses >= LAPSES_WARNED:
         summary = f"Its answers to {observer} have stopped and come back {peer.lapses} times lately."
         yield Fault("packet-loss", WARNING, peer.name, summary)

@@ -92,6 +92,9 @@ class Renewal:
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._removed = removed
         self._take = take
+        self._last_failure = "no server is known"
+        self.error = ""
+        """Why every server failed a client's last attempt; empty after a success."""
 
     async def follow(self) -> None:
         """A client's work, until cancelled: wait at a server for the next generation, and renew in time."""
@@ -105,6 +108,7 @@ class Renewal:
             reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
+            self.error = self._last_failure if failures else ""
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
@@ -223,4 +227,5 @@ class Renewal:
                     yield address
 
     def _failed(self, server: str, error: ConsulError) -> None:
+        self._last_failure = f"{server}: {error}"
         self._throttled.say(self._log.warn, "cannot renew the enrollment at a server", server=server, error=str(error))

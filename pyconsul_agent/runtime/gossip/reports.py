@@ -7,6 +7,7 @@ broadcast or stored, and neither a leader nor the servers' TLS is needed (docs/i
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -58,6 +59,7 @@ class Reports:
         self._member = member
         self._send = send
         self._own: Report | None = None
+        self._own_expires = -math.inf
         self._asked: dict[str, BoundedCache[float, bool]] = {}
         """By member and stamp, whether the last questions were answered."""
         self._awaited: set[str] = set()
@@ -65,12 +67,22 @@ class Reports:
         self.heard: dict[str, ReceivedReport] = {}
 
     def publish(
-        self, faults: Sequence[ReportedFault], *, leads: bool, acls: str = "", certificate_ends: int = 0
+        self,
+        faults: Sequence[ReportedFault],
+        *,
+        leads: bool,
+        acls: str = "",
+        certificate_ends: int = 0,
+        valid_s: float = math.inf,
     ) -> None:
-        """What to answer from now on; the last ones are left out if a packet cannot hold all."""
+        """Set the response for the next `valid_s`. The last faults are left out if a packet cannot hold all.
+
+        An agent that stops examining itself then falls silent, instead of repeating that it was healthy.
+        """
+        self._own_expires = self._clock.monotonic() + valid_s
         own = Report(
             sender=self._name, is_answer=True, leads=leads, acls=acls, faults=tuple(faults),
-            wall_ns=self._clock.wall_ns(), certificate_ends=certificate_ends,
+            wall_ns=self._clock.wall_ns(), certificate_ends=certificate_ends, has_probes=True,
         )  # fmt: skip
         while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
             own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
@@ -115,7 +127,9 @@ class Reports:
             return
         if report.is_answer:
             self._take(report)
-        elif self._own is not None and (asker := self._member(report.sender)) is not None:
+        elif self._own is None or self._clock.monotonic() >= self._own_expires:
+            return
+        elif (asker := self._member(report.sender)) is not None:
             # To the member's own address: a forged source must not direct answers at a stranger.
             answer = replace(self._own, stamp=report.stamp, wall_ns=self._clock.wall_ns())
             self._send((asker.address, asker.port), REPORT_TYPE + msgpack.encode(answer))

@@ -93,6 +93,11 @@ class RaftStatus:
         return self._raft.last_index
 
     @property
+    def durable_index(self) -> int:
+        """Highest index of the log that is on disk."""
+        return min(self._disk.stable_index, self._raft.last_index)
+
+    @property
     def last_term(self) -> int:
         """Term of `last_index`."""
         return self._raft.last_term
@@ -132,9 +137,13 @@ class RaftStatus:
         return self._raft.configuration, self._raft.configuration_index
 
     def position(self) -> RaftStats:
-        """How far this server is, for the leader's autopilot."""
+        """Return how much of the log this server has stored, for the leader's autopilot.
+
+        A leader also counts what a quorum has stored before it: backups wait for that index.
+        """
+        index = max(self.durable_index, self.commit_index) if self.is_leader else self.durable_index
         contact = contact_text(self.last_contact_s, self.is_leader)
-        return RaftStats(last_contact=contact, last_term=self.last_term, last_index=self.last_index)
+        return RaftStats(last_contact=contact, last_term=self.last_term, last_index=index)
 
     def stats(self) -> dict[str, str]:
         """The raft section of `consul info`."""

@@ -74,7 +74,7 @@ class RPCServer:
         self._handlers.update({byte: handler for byte, handler in given if handler is not None})
         self._tasks = TaskOwner(log)
         self._listener: Listener | None = None
-        self._limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
+        self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
         self._requests = Requests(self._limits, log)
 
@@ -112,7 +112,7 @@ class RPCServer:
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_of(writer)
         if not self._connections.take(peer[0]):
-            self._limit_log.met(peer[0], "limits.rpc_max_conns_per_client")
+            self.limit_log.met(peer[0], "limits.rpc_max_conns_per_client")
             writer.transport.abort()
             return
         self._accepted()

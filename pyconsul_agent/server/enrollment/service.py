@@ -110,6 +110,11 @@ class EnrollmentService:
             if each.ends:
                 yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)
 
+    def server_names(self) -> list[str]:
+        """See `ServerEnrollment`."""
+        leaving = self._rows.trust().leaving
+        return [each.name for each in self._rows.machines() if each.role == SERVER and each.name not in leaving]
+
     def _gossip_addresses(self) -> tuple[str, ...]:
         found = servers_of(self._core.lan.members(), self._core.config.datacenter)
         return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))

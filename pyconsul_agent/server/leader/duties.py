@@ -45,7 +45,7 @@ def make_autopilot(core: Core) -> Autopilot:
         core.env.clock,
         core.log.named("autopilot"),
         datacenter=core.config.datacenter,
-        own_stats=raft.position,
+        own_stats=core.evidence.stats,
         own_id=core.config.node_id,
         members=core.lan.members,
         force_leave=core.lan.force_leave,

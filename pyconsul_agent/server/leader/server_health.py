@@ -7,8 +7,9 @@ Pure: the driver (autopilot.py) brings what raft, gossip and the servers themsel
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cmp_to_key
+from itertools import permutations
 
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.serf.consul import ServerInfo
@@ -26,6 +27,7 @@ from pyconsul_agent.structs.operator import (
     RaftStats,
 )
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
+from pyconsul_agent.telemetry.stopwatch import STALLED_S
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 LEADER, VOTER, NON_VOTER, STAGING = "leader", "voter", "non-voter", "staging"
@@ -33,6 +35,10 @@ ALIVE, FAILED, LEFT = "alive", "failed", "left"
 
 NEVER = Duration(-1)
 """The last contact of a server that never heard a leader."""
+
+JUDGMENT_VALID_S = 15.0
+"""An older judgment is no evidence: autopilot is stuck, for example in a change that does not commit."""
+NOT_CHECKED = "the link has not been checked recently"
 
 SERF_STATUS = {ALIVE: MemberStatus.ALIVE, FAILED: MemberStatus.FAILED, LEFT: MemberStatus.LEFT}
 
@@ -48,6 +54,13 @@ class Moment(Record):
         """As structs carry it."""
         whole, rest = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
         return GoTime(whole, rest, 0)  # compat: of a server whose zone is UTC, not the -1 of Go's time.UTC
+
+
+class AwaitedEntry(Record):
+    """An entry of the leader's log that a server has not stored yet, and when autopilot first saw that."""
+
+    index: int
+    since: float
 
 
 class ServerState(Record):
@@ -69,6 +82,11 @@ class ServerState(Record):
     """Why it did not answer."""
     lag: str = ""
     """What its answer shows it to lack."""
+    judged_at: float = 0.0
+    awaited: AwaitedEntry | None = None
+    commits_stalled: bool = False
+    links: Mapping[str, str] | None = None
+    """As in `ServerEvidence`. None if it did not respond, or if it runs Consul or a release that checks no links."""
 
     @property
     def has_vote(self) -> bool:
@@ -109,6 +127,9 @@ def judge(
     One that gossip does not know is `left`. `errors` says why servers did not answer.
     compat: one that did not answer this time is not healthy. Consul judges it by its last answer, for ever.
     """
+    if (own := fetched.get(leader.id)) and own.evidence is not None:
+        # Followers report what they have stored, so compare them with that and not with the leader's memory.
+        leader = replace(leader, index=min(leader.index, own.last_index))
     server_states = {}
     for server in configuration.servers or ():
         info, stats = known.get(server.id), fetched.get(server.id)
@@ -133,6 +154,14 @@ def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> s
     return ""
 
 
+def _awaited(stats: RaftStats, leader: LeaderPosition, now: float, before: ServerState | None) -> AwaitedEntry | None:
+    """Return the entry that the server should store next. It stays the same until the server has stored it."""
+    durable_index = stats.last_index if stats.evidence is None else stats.evidence.durable_index
+    if before is not None and before.awaited is not None and durable_index < before.awaited.index:
+        return before.awaited
+    return AwaitedEntry(leader.index, now) if durable_index < leader.index else None
+
+
 def _judge_one(
     server: Server,
     info: ServerInfo | None,
@@ -148,7 +177,13 @@ def _judge_one(
     elif before is not None:
         last_contact, last_term, last_index = before.last_contact, before.last_term, before.last_index
     node_status = _node_status(info)
-    lag = "" if stats is None else _lag(stats, leader, config)
+    lag, awaited, evidence = "", None, None
+    if stats is not None:
+        lag = _lag(stats, leader, config)
+        awaited = _awaited(stats, leader, now.monotonic, before)
+        evidence = stats.evidence
+    if not lag and awaited is not None and now.monotonic - awaited.since >= STALLED_S:
+        lag = f"it has not stored a log entry that is {now.monotonic - awaited.since:.0f} s old"
     healthy = node_status == ALIVE and stats is not None and not lag
     unchanged = before is not None and before.healthy == healthy
     return ServerState(
@@ -165,6 +200,10 @@ def _judge_one(
         last_term=last_term,
         last_index=last_index,
         lag=lag,
+        judged_at=now.monotonic,
+        awaited=awaited,
+        commits_stalled=evidence is not None and evidence.commits_stalled,
+        links=None if evidence is None else evidence.links or {},
     )
 
 
@@ -183,10 +222,64 @@ def _version(info: ServerInfo) -> str:
     return ".".join(str(part) for part in info.build)
 
 
+def if_recent(server_states: Mapping[str, ServerState], now: float) -> Mapping[str, ServerState]:
+    """Return the judgment, or an empty one if it is too old to prove anything."""
+    is_recent = all(now - server.judged_at < JUDGMENT_VALID_S for server in server_states.values())
+    return server_states if is_recent else {}
+
+
+class UnprovenLink(Record):
+    """A direction between two servers that is not known to work. `error` may be `NOT_CHECKED`."""
+
+    source: ServerState
+    target: ServerState
+    error: str
+
+
+def unproven_links(servers: Iterable[ServerState]) -> list[UnprovenLink]:
+    """Return the links between responding servers that failed or have no recent result.
+
+    Links from a server that checks none are assumed to work, as Consul assumes. Otherwise a rolling upgrade would wait
+    forever for a failure tolerance. The findings report such a server as unobserved.
+    """
+    responding = [server for server in servers if not server.silence]
+    return [
+        UnprovenLink(source, target, error)
+        for source, target in permutations(responding, 2)
+        if source.links is not None and (error := source.links.get(target.id, NOT_CHECKED))
+    ]
+
+
 def failure_tolerance(servers: Iterable[ServerState]) -> int:
-    """How many healthy voters may fail before the quorum is lost."""
+    """Return how many voters may fail without stopping writes, whichever they are.
+
+    It counts the largest group of healthy voters that can all connect to each other. Any k failures take at most k
+    servers from that group, and the rest of it must still be a quorum.
+    """
     voters = [server for server in servers if server.has_vote]
-    return max(0, sum(server.healthy for server in voters) - (len(voters) // 2 + 1))
+    if any(server.commits_stalled for server in voters):
+        return 0
+    healthy = [server for server in voters if server.healthy]
+    spare = len(healthy) - (len(voters) // 2 + 1)
+    return _spare_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare)
+
+
+def _spare_without(links: Sequence[tuple[str, str]], spare: int) -> int:
+    """Return how many spare voters remain at best, after leaving out one end of each link."""
+    if not links or spare <= 0:
+        return max(spare, 0)
+    return max(_spare_without([link for link in links if end not in link], spare - 1) for end in links[0])
+
+
+def shown_healthy(server_states: Mapping[str, ServerState]) -> set[str]:
+    """Return the IDs of the servers that operators see as healthy.
+
+    It is stricter than `ServerState.healthy`, which decides promotions: a broken link must not keep a vote from the
+    server that replaces one of its ends.
+    """
+    unreachable = {link.target.id for link in unproven_links(server_states.values()) if link.error != NOT_CHECKED}
+    working = {server.id for server in server_states.values() if server.healthy and not server.commits_stalled}
+    return working - unreachable
 
 
 def promotable(servers: Iterable[ServerState], config: AutopilotConfig, now: float, running_since: float) -> list[str]:
@@ -248,6 +341,7 @@ def removable(configuration: Configuration, servers: Mapping[str, ServerInfo], c
 
 def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthReply:
     """`Operator.ServerHealth`; unhealthy and without servers before the first judgment."""
+    healthy = shown_healthy(server_states)
     servers = tuple(
         AutopilotServerHealth(
             id=server.id,
@@ -259,14 +353,14 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
             last_contact=server.last_contact,
             last_term=server.last_term,
             last_index=server.last_index,
-            healthy=server.healthy,
+            healthy=server.id in healthy,
             voter=server.has_vote,
             stable_since=server.stable_since.go_time,
         )
         for server in server_states.values()
     )
     return AutopilotHealthReply(
-        healthy=_all_healthy(server_states),
+        healthy=all_healthy(server_states),
         failure_tolerance=failure_tolerance(server_states.values()),
         servers=servers or None,
     )
@@ -275,20 +369,22 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
 def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
     """`Operator.AutopilotState`."""
     voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare))
+    healthy = shown_healthy(server_states)
     return AutopilotState(
-        healthy=_all_healthy(server_states),
+        healthy=all_healthy(server_states),
         failure_tolerance=failure_tolerance(server_states.values()),
-        servers={server.id: _server_state(server) for server in server_states.values()} or None,
+        servers={id_: _server_state(server, id_ in healthy) for id_, server in server_states.items()} or None,
         leader=next((server.id for server in server_states.values() if server.role == LEADER), ""),
         voters=tuple(server.id for server in voters) or None,
     )
 
 
-def _all_healthy(server_states: Mapping[str, ServerState]) -> bool:
-    return bool(server_states) and all(server.healthy for server in server_states.values())
+def all_healthy(server_states: Mapping[str, ServerState]) -> bool:
+    """Return whether there is a judgment, and every server is shown as healthy."""
+    return bool(server_states) and len(shown_healthy(server_states)) == len(server_states)
 
 
-def _server_state(server: ServerState) -> AutopilotServerState:
+def _server_state(server: ServerState, is_healthy: bool) -> AutopilotServerState:
     return AutopilotServerState(
         server=AutopilotServer(
             id=server.id,
@@ -304,7 +400,7 @@ def _server_state(server: ServerState) -> AutopilotServerState:
         stats=AutopilotServerStats(
             last_contact=server.last_contact, last_term=server.last_term, last_index=server.last_index
         ),
-        health=AutopilotStability(healthy=server.healthy, stable_since=server.stable_since.go_time),
+        health=AutopilotStability(healthy=is_healthy, stable_since=server.stable_since.go_time),
     )
 
 

@@ -128,6 +128,7 @@ FOLDERS: dict[str, set[str]] = {
     "server.endpoints": {"server", "server.acl", "server.ca", "server.history", "server.leader"},
     "server.endpoints.acl": {"server", "server.acl", "server.endpoints"},
     "server.enrollment": {"server", "server.endpoints", "server.endpoints.acl", "server.history", "server.leader"},
+    "server.evidence": {"server"},
     "server.history": {"server"},
     "server.leader": {"server", "server.acl", "server.endpoints", "server.endpoints.acl"},
     "sim.checkers": {"sim"},

@@ -64,7 +64,8 @@ class HTTPServer:
         self._handshake_timeout_s = handshake_timeout_s
         self._handshakes: list[Handshakes] = []
         self._clients = PeerQuotas(CONNECTIONS_MAX, connections_per_client)
-        self._limit_log = LimitLog(clock.monotonic, log.warn, "HTTP connection limit reached")
+        self.limit_log = LimitLog(clock.monotonic, log.warn, "HTTP connection limit reached")
+        self._refused_client: str | None = None
         self._connections: dict[Connection, None] = {}  # a set that keeps its order: a simulation must repeat
         self.stopped = False
         self._date = (0, b"")
@@ -131,10 +132,16 @@ class HTTPServer:
     def admit(self, connection: Connection, client: str) -> bool:
         """Count a new connection of `client`; False when it has too many."""
         if not self._clients.take(client):
-            self._limit_log.met(client, "limits.http_max_conns_per_client", open=self._clients.total)
+            self._refused_client = client
+            self.limit_log.met(client, "limits.http_max_conns_per_client", open=self._clients.total)
             return False
         self._connections[connection] = None
         return True
+
+    @property
+    def is_refusing(self) -> bool:
+        """Whether the client that was refused last would be refused again now."""
+        return self._refused_client is not None and self._clients.is_full(self._refused_client)
 
     def release(self, connection: Connection, client: str) -> None:
         """A counted connection has ended."""

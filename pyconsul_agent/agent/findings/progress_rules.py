@@ -1,0 +1,75 @@
+"""The rules that check whether work gets done: commits, links, disk writes, and the requests of applications."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyconsul_agent.agent.findings.fault import Fault
+from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
+from pyconsul_agent.structs.observations import BrokenLink, Observations
+
+ELECTIONS_WARNED = 4
+"""A rolling restart of three servers causes fewer."""
+CONNECTION_LIMITS = ("limits.http_max_conns_per_client", "limits.rpc_max_conns_per_client")
+"""These shut out every program at an address. A rate limit only slows its callers down."""
+
+
+def commits(seen: Observations) -> Iterator[Fault]:
+    """Report a leader that commits late or not at all, and leaders that keep changing."""
+    server = seen.server
+    if server.commit_stalled_s:
+        summary = f"The leader {seen.node} has been unable to commit a write for {server.commit_stalled_s:.0f} s."
+        yield Fault("commits-stalled", CRITICAL, "", summary)
+    elif server.commit_slow_s:
+        summary = f"The leader {seen.node} needs {server.commit_slow_s:.0f} s or more to commit a write."
+        yield Fault("commits-slow", WARNING, "", summary)
+    if server.elections >= ELECTIONS_WARNED:
+        summary = f"The servers have elected a leader {server.elections} times in the last 10 minutes."
+        yield Fault("elections-repeated", WARNING, "", summary)
+
+
+def links(seen: Observations) -> Iterator[Fault]:
+    """Report each server that other servers cannot connect to, and a client that cannot reach the server it uses."""
+    by_target: dict[str, list[BrokenLink]] = {}
+    for link in seen.server.broken_links:
+        by_target.setdefault(link.target, []).append(link)
+    for target, broken in by_target.items():
+        sources = ", ".join(sorted(link.source for link in broken))
+        yield Fault("link-broken", WARNING, target, f"{sources} cannot connect to its server port ({broken[0].error}).")
+    if link_in_use := seen.broken_link_in_use:
+        summary = f"It sends its calls to {link_in_use.target}, which it cannot reach ({link_in_use.error})."
+        yield Fault("link-broken", WARNING, seen.node, summary)
+
+
+def disk_writes(seen: Observations) -> Iterator[Fault]:
+    """Report a data directory whose writes hang, fail or are slow."""
+    if seen.disk_stalled_s:
+        summary = f"The disk of its data directory has not responded for {seen.disk_stalled_s:.0f} s."
+        yield Fault("disk-stalled", CRITICAL, seen.node, summary)
+    elif seen.disk_slow_s:
+        summary = f"The disk of its data directory needs {seen.disk_slow_s:.1f} s for a small write."
+        yield Fault("disk-slow", WARNING, seen.node, summary)
+    is_full = seen.disk is not None and seen.disk[0] == 0  # `disk-space` reports that
+    if seen.disk_error and not is_full:
+        yield Fault("disk-failing", CRITICAL, seen.node, f"It cannot write to its data directory ({seen.disk_error}).")
+
+
+def applications(seen: Observations) -> Iterator[Fault]:
+    """Report an agent that refuses or delays its applications, or that will stop serving them."""
+    if seen.lacks_descriptors:
+        summary = "It has too many open files, and refuses new connections."
+        yield Fault("descriptors-exhausted", CRITICAL, seen.node, summary)
+    for key in seen.limits_reached:
+        if key in CONNECTION_LIMITS:
+            yield Fault("limit-reached", CRITICAL, seen.node, f"It refuses connections because of {key}.", key)
+        else:
+            yield Fault("limit-reached", WARNING, seen.node, f"It refuses requests because of {key}.", key)
+    if seen.loop_late_s:
+        summary = f"Its event loop is repeatedly late, by up to {seen.loop_late_s:.1f} s. All requests wait that long."
+        yield Fault("event-loop-late", WARNING, seen.node, summary)
+    if seen.reload_error:
+        summary = f"Its last reload failed, so its next start may fail too ({seen.reload_error})."
+        yield Fault("reload-failed", WARNING, seen.node, summary)
+    if seen.renewal_error:
+        summary = f"No server renews its certificate and keys ({seen.renewal_error})."
+        yield Fault("renewal-failing", WARNING, seen.node, summary)

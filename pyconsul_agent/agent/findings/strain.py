@@ -1,0 +1,53 @@
+"""Remembers the recent moments at which an agent failed its applications."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping
+
+REFUSAL_SHOWN_S = 20.0
+"""How long a refused request or a lack of file descriptors stays a finding."""
+LATE_S = 1.0
+LATE_COUNT_MIN = 3
+"""A single pause, as of a virtual machine that migrates, is over by the time that anyone reads of it."""
+LATE_WINDOW_S = 60.0
+LATE_SHOWN_S = 20.0
+
+
+class Strain:
+    """Takes samples of the process and the counters of its limits. All times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._late: deque[tuple[float, float]] = deque(maxlen=LATE_COUNT_MIN)
+        """The time and the delay of the last late timers."""
+        self._out_of_descriptors_at = -math.inf
+        self._refusals: dict[str, tuple[int, float]] = {}
+        """By configuration key, the total of refusals and when it last rose."""
+
+    def sample(self, now: float, *, late_s: float, has_descriptors: bool) -> None:
+        """Record how late a timer fired, and whether a new client would get a file descriptor."""
+        if late_s >= LATE_S:
+            self._late.append((now, late_s))
+        if not has_descriptors:
+            self._out_of_descriptors_at = now
+
+    def loop_late_s(self, now: float) -> float:
+        """Return the longest recent delay of the event loop if it is late repeatedly, else 0."""
+        if len(self._late) < LATE_COUNT_MIN:
+            return 0.0
+        (first_at, _), (last_at, _) = self._late[0], self._late[-1]
+        if last_at - first_at > LATE_WINDOW_S or now - last_at > LATE_SHOWN_S:
+            return 0.0
+        return max(late_s for _, late_s in self._late)
+
+    def lacks_descriptors(self, now: float) -> bool:
+        """Return whether the agent has recently had no file descriptors for new clients."""
+        return now - self._out_of_descriptors_at < REFUSAL_SHOWN_S
+
+    def limits_reached(self, totals: Mapping[str, int], now: float) -> tuple[str, ...]:
+        """Return the keys of the limits that have recently refused a request. `totals` counts since the start."""
+        for key, total in totals.items():
+            if key not in self._refusals or self._refusals[key][0] != total:
+                self._refusals[key] = total, now
+        return tuple(key for key, (_, refused_at) in self._refusals.items() if now - refused_at < REFUSAL_SHOWN_S)

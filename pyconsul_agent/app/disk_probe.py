@@ -1,0 +1,104 @@
+"""Checks that the data directory has space, and that writes to it finish."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+
+from pyconsul_agent.config.options import SET_ASIDE, Options
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.observations import Observations
+from pyconsul_agent.telemetry.stopwatch import Stopwatch
+
+PROBE_FILE = "disk-probe"
+PROBE_BYTES_MAX = 512
+WRITE_INTERVAL_S = 9.0
+"""Just under two intervals of the findings, so that every second check writes."""
+PATIENCE_S = 1.5
+NOT_THE_DISK = (errno.EMFILE, errno.ENFILE)
+
+
+class DiskProbe:
+    """Inspects the data directory at each check, and regularly appends a byte to a file and syncs it.
+
+    It has a thread of its own and at most one job in flight. So a hung disk blocks neither the findings nor the shared
+    thread, and no jobs pile up behind it.
+    """
+
+    def __init__(self, options: Options, env: Env, log: Log) -> None:
+        self._options = options
+        self._files = env.files
+        self._now = env.clock.monotonic
+        self._worker = env.blocking.worker("disk probe")
+        self._tasks = TaskOwner(log)
+        self._inspecting = Stopwatch()
+        self._writing = Stopwatch()
+        self._write_due = -math.inf
+        self._write_error = ""
+        self._inspect_error = "no response in time"
+        self._space: tuple[int, int] | None = None
+        self._unused_raft = ""
+        self._set_aside: tuple[str, ...] = ()
+
+    async def observe(self, seen: Observations) -> Observations:
+        """Return `seen` with the state of the disk. Waits at most `PATIENCE_S`."""
+        if not self._tasks:
+            inspection = self._tasks.start_task(self._inspect(), "disk inspection")
+            await asyncio.wait([inspection], timeout=PATIENCE_S)
+            if inspection.done() and (self._writing.was_slow or self._now() >= self._write_due):
+                self._tasks.start(self._write(), "disk probe")
+        now = self._now()
+        unseen = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
+        return replace(
+            seen,
+            disk=self._space,
+            disk_stalled_s=max(self._inspecting.stalled_s(now), self._writing.stalled_s(now)),
+            disk_slow_s=max(self._inspecting.slow_s(now), self._writing.slow_s(now)),
+            disk_error=self._write_error,
+            unused_raft=self._unused_raft,
+            set_aside=self._set_aside,
+            unseen=seen.unseen + unseen,
+        )
+
+    async def close(self) -> None:
+        """Stop waiting for the job in flight."""
+        await self._tasks.close()
+
+    async def _inspect(self) -> None:
+        self._inspecting.start(self._now())
+        try:
+            self._space, self._unused_raft, self._set_aside = await self._worker(self._read_directory)
+        except OSError as error:
+            self._space, self._inspect_error = None, error.strerror or str(error)
+        else:
+            self._inspect_error = ""
+        self._inspecting.stop(self._now())
+
+    def _read_directory(self) -> tuple[tuple[int, int], str, tuple[str, ...]]:
+        options, files = self._options, self._files
+        raft = f"{options.data_dir}/raft"
+        was_server = not options.server and files.is_dir(raft)
+        names = files.list_dir(options.data_dir) if options.enrolled else ()
+        set_aside = tuple(f"{options.data_dir}/{name}" for name in names if name.startswith(SET_ASIDE))
+        return files.space(options.data_dir), raft if was_server else "", set_aside
+
+    async def _write(self) -> None:
+        self._writing.start(self._now())
+        try:
+            await self._worker(self._append_and_sync)
+        except OSError as error:
+            if error.errno not in NOT_THE_DISK:
+                self._write_error = error.strerror or str(error)
+        else:
+            self._write_error, self._write_due = "", self._now() + WRITE_INTERVAL_S
+        self._writing.stop(self._now())
+
+    def _append_and_sync(self) -> None:
+        files, path = self._files, f"{self._options.data_dir}/{PROBE_FILE}"
+        if files.exists(path) and files.size(path) >= PROBE_BYTES_MAX:
+            files.remove(path)
+        files.append(path, b".", sync=True)

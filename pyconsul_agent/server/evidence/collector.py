@@ -1,0 +1,53 @@
+"""Runs a server's probes, and adds their results to what it reports to autopilot."""
+
+from __future__ import annotations
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import together
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.runtime.rpc.pool import RPCPool
+from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.server.evidence.commits import CommitProbe
+from pyconsul_agent.server.evidence.links import LinkProbe
+from pyconsul_agent.structs.operator import RaftStats, ServerEvidence
+from pyconsul_agent.structs.raft import Server
+
+
+class EvidenceCollector:
+    """Owns the commit probe and the link probe of one server."""
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        raft: RaftNode,
+        directory: ServerDirectory,
+        dialer: ServerDialer,
+        clock: Clock,
+        log: Log,
+    ) -> None:
+        self._own_id = config.node_id
+        self._raft = raft
+        self._now = clock.monotonic
+        self.commits = CommitProbe(raft, clock, log, has_disk=bool(config.data_dir))
+        self.links = LinkProbe(self._peers, directory, RPCPool(dialer, clock, log), clock)
+
+    async def run(self) -> None:
+        """Run both probes until cancelled. Raft must have started."""
+        await together(self.commits.run(), self.links.run())
+
+    def stats(self) -> RaftStats:
+        """Return the response to `Status.RaftStats`."""
+        evidence = ServerEvidence(
+            durable_index=self._raft.durable_index,
+            links=self.links.links(),
+            commits_stalled=self._raft.is_leader and self.commits.stopwatch.stalled_s(self._now()) > 0,
+        )
+        return replace(self._raft.position(), evidence=evidence)
+
+    def _peers(self) -> list[Server]:
+        configuration, _ = self._raft.configuration()
+        return [server for server in configuration.servers or () if server.id != self._own_id]

@@ -1,0 +1,104 @@
+"""Checks that the leader still commits, and counts changes of leader."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.telemetry.stopwatch import Stopwatch
+
+SAMPLE_INTERVAL_S = 1.0
+IDLE_S = 10.0
+"""After this long without a commit, the leader commits a barrier."""
+ELECTIONS_WINDOW_S = 600.0
+ELECTIONS_CALM_S = 60.0
+"""A leader that has lasted this long ends a series of elections."""
+ELECTIONS_KEPT = 64
+
+
+class CommitProbe:
+    """Times commits on the leader, and commits a barrier when the cluster is idle.
+
+    Under load it writes nothing: it picks the newest entry and samples until that entry is applied. In an idle cluster
+    the barrier makes every server write to its log, so a hung disk shows before the next real write. A barrier changes
+    no table, so it wakes no watcher and adds no row to the journal. Consul servers apply it too.
+    """
+
+    def __init__(self, raft: RaftNode, clock: Clock, log: Log, *, has_disk: bool) -> None:
+        self._raft = raft
+        self._now = clock.monotonic
+        self._log = log
+        self._has_disk = has_disk
+        self._barriers = TaskOwner(log)
+        self.stopwatch = Stopwatch()
+        """Times the commits of the current leadership."""
+        self._term = 0
+        self._awaited_index = 0
+        self._pending_at = 0.0
+        """The last sample at which the awaited entry was not applied yet."""
+        self._applied_index = 0
+        self._committed_at = 0.0
+        self._elections: deque[float] = deque(maxlen=ELECTIONS_KEPT)
+
+    def recent_elections(self) -> int:
+        """Return the number of new leaders within `ELECTIONS_WINDOW_S`, or 0 if the current one has lasted."""
+        now = self._now()
+        if not self._elections or now - self._elections[-1] >= ELECTIONS_CALM_S:
+            return 0
+        return sum(now - elected_at < ELECTIONS_WINDOW_S for elected_at in self._elections)
+
+    async def run(self) -> None:
+        """Sample until cancelled."""
+        try:
+            while True:
+                self._note_election()
+                if self._raft.is_leader:
+                    self._sample()
+                await sleep(SAMPLE_INTERVAL_S)
+        finally:
+            await self._barriers.close()
+
+    def _note_election(self) -> None:
+        if self._raft.leader_id and self._raft.term != self._term:
+            if self._term:
+                self._elections.append(self._now())
+            self._term = self._raft.term
+            self.stopwatch = Stopwatch()
+
+    def _sample(self) -> None:
+        raft, stopwatch, now = self._raft, self.stopwatch, self._now()
+        has_committed = raft.applied_index != self._applied_index
+        if has_committed:
+            self._applied_index, self._committed_at = raft.applied_index, now
+        if stopwatch.is_running:
+            if raft.applied_index < self._awaited_index:
+                self._pending_at = now
+                return
+            stopwatch.stop(self._pending_at)  # a lower bound, so that the sampling interval never counts as slowness
+        if raft.applied_index < raft.last_index:
+            self._await_entry(raft.last_index, now)
+        elif self._has_disk and (stopwatch.was_slow or now - self._committed_at >= IDLE_S):
+            if not self._barriers:
+                self._await_entry(raft.last_index + 1, now)
+                self._barriers.start(self._commit_barrier(), "commit probe")
+        elif has_committed:
+            # Entries came and were committed between two samples.
+            stopwatch.start(now)
+            stopwatch.stop(now)
+
+    def _await_entry(self, index: int, now: float) -> None:
+        self._awaited_index, self._pending_at = index, now
+        self.stopwatch.start(now)
+
+    async def _commit_barrier(self) -> None:
+        try:
+            await self._raft.barrier()
+        except ConsulError as error:
+            # A leader refuses entries during a transfer. The next sample then has nothing to wait for, and tries again.
+            self._awaited_index = min(self._awaited_index, self._raft.last_index)
+            self._log.debug("the commit probe failed", error=str(error))

@@ -1,0 +1,82 @@
+"""Checks that this server can open a connection to the server port of every other server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.record import Record
+from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.structs.methods import STATUS_PING, Empty
+from pyconsul_agent.structs.raft import Server
+from pyconsul_agent.wire.netrpc import without_wrapping
+
+RETRY_INTERVAL_S = 1.0
+"""Between checks of a link that failed or is new."""
+INTERVAL_S = 5.0
+"""Between checks of a link that works."""
+TIMEOUT_S = 3.0
+VALID_S = 15.0
+"""An older result is no evidence."""
+
+
+class _Result(Record):
+    checked_at: float
+    error: str
+
+
+class LinkProbe:
+    """Pings each other server of the Raft configuration over a new connection.
+
+    An open connection proves too little. It survives a new firewall rule and an expired certificate, but the next
+    election needs connections that do not exist yet. So `pool` must not be shared with other callers.
+    """
+
+    def __init__(self, peers: Callable[[], list[Server]], directory: ServerDirectory, pool: RPCPool, clock: Clock):
+        self._peers = peers
+        self._directory = directory
+        self._pool = pool
+        self._now = clock.monotonic
+        self._results: dict[str, _Result] = {}
+
+    def links(self) -> dict[str, str]:
+        """Return the recent results by server ID: an error, or an empty string for a link that works."""
+        now = self._now()
+        return {id_: result.error for id_, result in self._results.items() if now - result.checked_at < VALID_S}
+
+    async def run(self) -> None:
+        """Check the links until cancelled."""
+        try:
+            while True:
+                peers = self._peers()
+                self._results = {peer.id: self._results[peer.id] for peer in peers if peer.id in self._results}
+                if due := [peer for peer in peers if self._is_due(peer)]:
+                    await all_of([self._check(peer) for peer in due])
+                await sleep(RETRY_INTERVAL_S)
+        finally:
+            await self._pool.close()
+
+    def _is_due(self, peer: Server) -> bool:
+        result = self._results.get(peer.id)
+        return result is None or bool(result.error) or self._now() - result.checked_at >= INTERVAL_S
+
+    async def _check(self, peer: Server) -> None:
+        info = self._directory.by_id(peer.id)
+        if info is None:
+            self._results[peer.id] = _Result(self._now(), "it is not alive in gossip")
+            return
+        server, problem = ServerAddress(info.name, info.address, info.port, info.datacenter), ""
+        try:
+            async with timeout(TIMEOUT_S):
+                await self._pool.probe(server, STATUS_PING, Empty())
+        except TimeoutError:
+            problem = f"no response in {TIMEOUT_S:g} s"
+        except ConsulError as error:
+            problem = without_wrapping(str(error)) or type(error).__name__
+        self._results[peer.id] = _Result(self._now(), problem)
+        if info.is_ours or problem:  # Consul can log an error for a connection that closes
+            self._pool.forget(server)
