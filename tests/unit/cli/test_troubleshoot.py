@@ -5,6 +5,7 @@ import json
 import re
 import socket
 import ssl
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -243,6 +244,27 @@ def test_a_catalog_that_cannot_be_read_is_not_taken_for_an_empty_one():
     assert err.splitlines() == [
         "its leader is 10.0.0.1:8300, but the catalog cannot be read: Unexpected response code: 500 (No cluster leader)"
     ]
+
+
+def test_an_agent_that_returns_429_is_reported_at_once(monkeypatch):
+    monkeypatch.setattr(troubleshoot, "LIMITED_S", 0.5)
+    refusal = 429, b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
+    began = time.monotonic()
+    code, _, err, _ = ask(["troubleshoot"], lambda *_: refusal)
+    assert time.monotonic() - began < troubleshoot.ANSWER_S / 2
+    assert (code, "limits.http_max_conns_per_client" in err, "token" in err) == (1, True, False)
+
+
+def test_a_rate_limit_is_not_taken_for_a_missing_leader(monkeypatch):
+    monkeypatch.setattr(troubleshoot, "LIMITED_S", 0.5)
+    finding, unlimited = with_finding("warning")
+
+    def answer(method, target, body, headers):
+        is_limited = target.startswith("/v1/status/leader")
+        return (429, b"RPC rate limit exceeded") if is_limited else unlimited(method, target, body, headers)
+
+    code, _, err, _ = ask(["troubleshoot"], answer)
+    assert (code, finding["Summary"] in err, "rate limit" in err, "no leader" in err) == (1, True, True, False)
 
 
 def test_an_agent_that_wants_a_token():

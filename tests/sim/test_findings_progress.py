@@ -1,0 +1,326 @@
+"""A cluster or an agent that does not get its work done is a finding on every machine, until it does again."""
+
+import asyncio
+import errno
+import math
+
+import pytest
+
+from pyconsul_agent.app.disk_probe import PROBE_BYTES_MAX, PROBE_FILE
+from pyconsul_agent.env.base import NoHost, open_stream
+from pyconsul_agent.errors import ConfigError, RPCError
+from pyconsul_agent.raft import replication
+from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.server.evidence.commits import IDLE_S
+from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT
+from pyconsul_agent.sim.owner import OWNER
+from tests.sim.enrollment_support import simulate
+from tests.sim.oracle_support import HEARTBEAT_S, QUIET_S, SERVER_PORT, start_cluster
+from tests.support.acl_cluster import API
+
+HEALTH = "/v1/operator/autopilot/health"
+
+
+@pytest.fixture(autouse=True)
+def few_heartbeats(monkeypatch):
+    monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
+
+
+class Idle:
+    """A healthy cluster in which nothing writes. `witness` is the server that no test harms."""
+
+    def __init__(self, site, oracle):
+        self.site, self.oracle, self.network = site, oracle, site.world.network
+        self.leader, self.client = site.cluster.leader, oracle.members[-1]
+        followers = [node for node in site.cluster.servers if not node.is_leader]
+        self.follower, self.witness = followers[:2] if followers else (None, self.leader)
+
+    async def found(self, kind, severity, node=None, *, within_s=QUIET_S):
+        """Wait for a finding in the witness's own checks, which the metric counts. Return its summary."""
+        expected = kind, severity, node.name if node else ""
+
+        def summaries():
+            findings = self.witness.agent._findings._ledger.findings
+            return [each.summary for each in findings if (each.kind, each.severity, each.node) == expected]
+
+        await self.site.cluster.until(f"the finding {expected}", summaries, within_s)
+        return summaries()[0]
+
+    async def until_well(self, within_s=45):
+        deadline = self.site.world.loop.time() + within_s
+        while found := await self.oracle.findings(self.witness):
+            assert self.site.world.loop.time() < deadline, found
+            await asyncio.sleep(2)
+        assert found == []
+
+    async def health(self):
+        health = await self.oracle.get(self.leader, HEALTH, statuses=(200, 429))
+        state = await self.oracle.get(self.leader, "/v1/operator/autopilot/state")
+        assert (state["Healthy"], state["FailureTolerance"]) == (health["Healthy"], health["FailureTolerance"])
+        return health["Healthy"], health["FailureTolerance"]
+
+
+def run(scenario, *, is_enrolled=False, **layout):
+    async def whole(site):
+        oracle = await start_cluster(site, is_enrolled=is_enrolled, disable_coordinates=True, **layout)
+        await asyncio.sleep(5)
+        await scenario(Idle(site, oracle))
+
+    simulate(whole)
+
+
+def test_the_hung_disk_of_an_only_server_stalls_commits():
+    async def scenario(idle):
+        idle.leader.host.disk.sync_delay_s = math.inf
+        await idle.found("commits-stalled", "critical")
+        await idle.found("disk-stalled", "critical", idle.leader)
+        assert await idle.health() == (False, 0)
+        idle.leader.host.disk.clear_faults()
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+def test_the_hung_disk_of_an_idle_follower_ends_the_failure_tolerance():
+    async def scenario(idle):
+        idle.follower.host.disk.sync_delay_s = math.inf
+        assert "has not stored a log entry" in await idle.found("server-lagging", "warning", idle.follower, within_s=40)
+        assert await idle.health() == (False, 0)
+        indexes = {
+            each["Name"]: each["LastIndex"]
+            for each in (await idle.oracle.get(idle.leader, HEALTH, statuses=(429,)))["Servers"]
+        }
+        assert indexes[idle.follower.name] < indexes[idle.witness.name] <= idle.follower.raft.last_index
+        idle.follower.host.disk.clear_faults()
+        await idle.until_well()
+        assert await idle.health() == (True, 1)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("delay_s", "is_slow"), [(0.5, False), (2.0, True)])
+def test_equally_slow_disks_are_a_finding_from_a_second_on(delay_s, is_slow):
+    async def scenario(idle):
+        for node in idle.site.cluster.servers:
+            node.host.disk.sync_delay_s = delay_s
+        if is_slow:
+            await idle.found("disk-slow", "warning", idle.follower)
+            await idle.found("commits-slow", "warning")
+        else:
+            await asyncio.sleep(QUIET_S)
+            assert await idle.oracle.findings(idle.witness) == []
+        assert await idle.health() == (True, 1)
+        for node in idle.site.cluster.servers:
+            node.host.disk.clear_faults()
+        await idle.until_well()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("servers", "tolerance"), [(3, 0), (5, 1)])
+def test_one_direction_between_followers_that_refuses_new_connections_lowers_the_tolerance(servers, tolerance):
+    async def scenario(idle):
+        idle.network.block_port(idle.witness.host, idle.follower.host, SERVER_PORT, established=False)
+        assert (await idle.found("link-broken", "warning", idle.follower)).startswith(f"{idle.witness} cannot connect")
+        assert await idle.health() == (False, tolerance)
+        idle.network.heal()
+        await idle.until_well()
+        assert await idle.health() == (True, tolerance + 1)
+
+    run(scenario, servers=servers)
+
+
+def test_a_client_that_cannot_reach_the_server_it_uses_is_named():
+    async def scenario(idle):
+        in_use = idle.site.cluster.nodes[idle.client.agent.delegate.servers_to_call()[0].name]
+        idle.network.block_port(idle.client.host, in_use.host, SERVER_PORT)
+        assert in_use.name in await idle.found("link-broken", "warning", idle.client)
+        idle.network.heal()
+        await idle.until_well()
+
+    run(scenario)
+
+
+def test_an_enrolled_server_that_raft_has_lost_is_missing():
+    async def scenario(idle):
+        gone, gone_id = idle.follower, idle.follower.agent.node_id
+        await gone.leave()
+        assert gone_id not in [each.id for each in idle.leader.raft.configuration()[0].servers]
+        await idle.site.ok(f"PUT /v1/agent/force-leave/{gone.name}?prune")
+        assert "2 of 3 servers" in await idle.found("server-missing", "critical", gone)
+        gone.start()
+        await idle.until_well(60)
+
+    run(scenario, is_enrolled=True)
+
+
+def test_the_commit_probe_is_invisible_and_pauses_under_writes():
+    async def scenario(idle):
+        api, raft = API(idle.site.env.net, idle.leader), idle.leader.raft
+        paths = ("/v1/kv/?recurse", "/v1/catalog/nodes?", "/v1/health/state/any?")
+        before = [await api.ask(f"GET {path}") for path in paths]
+        first_index, journal_bytes = raft.last_index, idle.leader.server._core.history.journal.sizes
+        watchers = [
+            asyncio.create_task(api.ask(f"GET {path}&index={response.headers['x-consul-index']}&wait=40s"))
+            for path, response in zip(paths, before, strict=True)
+        ]
+        await asyncio.sleep(3.5 * IDLE_S)
+        assert raft.commit_index >= first_index + 3
+        assert not any(watcher.done() for watcher in watchers)
+        assert idle.leader.server._core.history.journal.sizes == journal_bytes
+        after = await asyncio.gather(*watchers)
+        assert [each.headers["x-consul-index"] for each in after] == [each.headers["x-consul-index"] for each in before]
+
+        assert await idle.oracle.write(idle.leader)
+        first_index = raft.last_index
+        for _ in range(8):
+            await asyncio.sleep(IDLE_S / 2)
+            assert await idle.oracle.write(idle.leader)
+        assert raft.last_index - first_index in (8, 9)  # the leader's reconciliation has a barrier once a minute
+
+    run(scenario, servers=1)
+
+
+def test_a_client_whose_disk_hangs_or_fails_is_named_and_queues_no_jobs():
+    async def scenario(idle):
+        disk, worker = idle.client.host.disk, idle.client.agent._findings._disk._worker
+        disk.sync_delay_s = math.inf
+        await idle.found("disk-stalled", "critical", idle.client)
+        await asyncio.sleep(120)
+        assert len(worker._jobs) == 1
+        assert "disk-stalled" in [each["Kind"] for each in await idle.oracle.findings(idle.client)]
+        disk.clear_faults()
+        await idle.until_well()
+        disk.fail("write", errno.EROFS, count=1000)
+        assert "Read-only file system" in await idle.found("disk-failing", "critical", idle.client)
+        disk.clear_faults()
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+def test_a_connect_ca_that_is_created_at_its_first_use_is_not_missing():
+    async def scenario(site):
+        node = site.cluster.add("dev", "10.0.0.1", server=True, connect={"enabled": True})
+        del node.flags["data_dir"]
+        node.init_flags = {"dev_mode": True}
+        node.start()
+        await asyncio.sleep(QUIET_S)
+        assert not len(node.server.machine.store.tables.ca_roots)
+        assert (await API(site.env.net, node).ok("GET /v1/status/diagnosis"))["Findings"] == []
+
+    simulate(scenario)
+
+
+def test_the_file_of_the_disk_probe_stays_small():
+    async def scenario(idle):
+        files, path = idle.site.files(idle.client), f"{DATA_DIR}/{PROBE_FILE}"
+        files.append(path, bytes(PROBE_BYTES_MAX))
+        await asyncio.sleep(15)
+        assert files.size(path) <= 2
+
+    run(scenario, servers=1)
+
+
+def test_an_agent_that_returns_429_is_named_for_as_long_as_it_would():
+    async def scenario(idle):
+        held = [await open_stream(idle.site.env.net, idle.client.ip, HTTP_PORT) for _ in range(5)]
+        for _, writer in held:
+            writer.write(b"GET /v1/kv/a?index=999999&wait=5m HTTP/1.1\r\nHost: a\r\n\r\n")
+        await asyncio.sleep(1)
+        assert (await API(idle.site.env.net, idle.client).ask("GET /v1/status/leader")).status == 429
+        await asyncio.sleep(60)
+        assert "limits.http_max_conns_per_client" in await idle.found("limit-reached", "critical", idle.client)
+        for _, writer in held:
+            writer.transport.abort()
+        await idle.until_well()
+
+    run(scenario, servers=1, limits={"http_max_conns_per_client": 5})
+
+
+@pytest.mark.parametrize("mode", ["enforcing", "permissive"])
+def test_a_rate_limit_is_a_finding_only_if_it_refuses(mode):
+    async def scenario(idle):
+        written = [await idle.oracle.write(idle.leader) for _ in range(60)]
+        await asyncio.sleep(6)
+        kinds = [each["Kind"] for each in await idle.oracle.findings(idle.client)]
+        assert (all(written), kinds) == ((False, ["limit-reached"]) if mode == "enforcing" else (True, []))
+        await idle.until_well()
+
+    run(scenario, servers=1, limits={"request_limits": {"mode": mode, "write_rate": 2}})
+
+
+def test_an_agent_without_file_descriptors_is_named(monkeypatch):
+    async def scenario(idle):
+        with monkeypatch.context() as patch:
+            patch.setattr(NoHost, "takes_clients", lambda host: not OWNER.get().name.startswith(idle.client.name))
+            await idle.found("descriptors-exhausted", "critical", idle.client)
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+def test_an_event_loop_that_is_late_repeatedly_is_named():
+    async def scenario(idle):
+        idle.client.process.stall(2.5)
+        await asyncio.sleep(10)
+        assert await idle.oracle.findings(idle.witness) == []
+        for _ in range(2):
+            idle.client.process.stall(2.5)
+            await asyncio.sleep(4)
+        await idle.found("event-loop-late", "warning", idle.client)
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+def test_a_refused_reload_is_a_finding_until_one_succeeds_and_its_error_stays_local():
+    async def scenario(idle):
+        client = idle.client
+        client.flags["log_level"] = "private"
+        with pytest.raises(ConfigError):
+            await client.process.call(client.agent.reload)
+        await asyncio.sleep(120)
+        assert "private" not in (await idle.found("reload-failed", "warning", client)).lower()
+        assert "private" in (await idle.oracle.findings(client))[0]["Summary"].lower()
+        client.flags["log_level"] = "INFO"
+        await client.process.call(client.agent.reload)
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+def test_repeated_elections_are_a_finding_until_a_leader_lasts():
+    async def scenario(idle):
+        for _ in range(4):
+            assert "elections-repeated" not in [each["Kind"] for each in await idle.oracle.findings(idle.witness)]
+            await API(idle.site.env.net, idle.witness).ok("POST /v1/operator/raft/transfer-leader")
+            await asyncio.sleep(15)
+        await idle.found("elections-repeated", "warning")
+        await idle.until_well(70)
+
+    run(scenario)
+
+
+def test_a_client_that_no_server_renews_is_named(monkeypatch):
+    async def refuse(*_, **__):
+        raise RPCError("refused by the test")
+
+    async def scenario(idle):
+        with monkeypatch.context() as patch:
+            patch.setattr(Exchange, "ask", refuse)
+            await idle.client.stop()
+            idle.client.start()
+            assert "refused by the test" in await idle.found("renewal-failing", "warning", idle.client)
+        await idle.until_well(120)
+
+    run(scenario, is_enrolled=True, servers=1)
+
+
+def test_an_agent_that_stops_examining_itself_does_not_stay_healthy():
+    async def scenario(idle):
+        async with idle.client.agent._findings._turn:
+            await idle.found("agent-silent", "unknown", idle.client, within_s=45)
+        await idle.until_well()
+
+    run(scenario, servers=1)
