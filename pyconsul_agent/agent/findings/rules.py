@@ -145,7 +145,9 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
         cause = "It has left or was removed as dead"
     else:
         return
-    severity = CRITICAL if len(server.judged) < SERVERS_ADVISED else WARNING
+    # A restored server starts alone and has never met the lost ones. That is expected, and `install` must succeed.
+    starts_alone = len(server.judged) == 1 and not any(peer.is_server for peer in seen.peers)
+    severity = CRITICAL if len(server.judged) < SERVERS_ADVISED and not starts_alone else WARNING
     summary = f"{cause}, which leaves {len(server.judged)} of {expected} servers."
     for name in candidates:
         if name.lower() not in present:

@@ -65,6 +65,7 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         (leading(A, B, C, failure_tolerance=0), "warning no-failure-tolerance "),
         (leading(A, B, C, enrolled_servers=("A", "b", "c", "d")), "warning server-missing d"),
         ({**leading(A, B, C, enrolled_servers=("a", "b", "c", "d")), "peers": (heard("d"),)}, ""),
+        (leading(A, enrolled_servers=("a", "lost")), "warning server-missing lost, warning no-failure-tolerance "),
         ({"has_synced": False}, "unknown not-observed a"),
         ({"unseen": ("its disk",)}, "unknown not-observed a"),
         ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
