@@ -45,11 +45,27 @@ def has_room(part: float) -> bool:
     """Whether this part of all descriptors is free. The system always gives the lowest free number."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
-        lowest = os.open("/", getattr(os, "O_PATH", os.O_RDONLY) | os.O_CLOEXEC)
+        lowest = _open_lowest()
     except OSError:
         return False
     os.close(lowest)
     return soft == resource.RLIM_INFINITY or lowest < soft * (1 - part)
+
+
+def would_accept_client() -> bool:
+    """Return whether a new client would be accepted. Its own descriptor is already open when that is decided."""
+    try:
+        placeholder = _open_lowest()
+    except OSError:
+        return False
+    try:
+        return has_room(TO_ACCEPT)
+    finally:
+        os.close(placeholder)
+
+
+def _open_lowest() -> int:
+    return os.open("/", getattr(os, "O_PATH", os.O_RDONLY) | os.O_CLOEXEC)
 
 
 def check_room() -> None:

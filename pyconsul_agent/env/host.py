@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 
 from pyconsul_agent.env.base import ProcessFacts
-from pyconsul_agent.env.descriptors import TO_ACCEPT, has_room
+from pyconsul_agent.env.descriptors import would_accept_client
 
 PAUSES_MAX = 256
 """Of the garbage collector, kept until somebody asks."""
@@ -48,7 +48,7 @@ class RealHost:
 
     def takes_clients(self) -> bool:
         """See `Host`."""
-        return has_room(TO_ACCEPT)
+        return would_accept_client()
 
     def _collected(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":

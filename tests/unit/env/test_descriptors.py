@@ -13,6 +13,7 @@ import pytest
 from pyconsul_agent.env import real_net
 from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.descriptors import TO_ACCEPT, WANTED, has_room
+from pyconsul_agent.env.host import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
@@ -119,3 +120,11 @@ def test_a_burst_of_clients_is_accepted_in_one_turn_and_no_listening_socket_stay
             socket.create_connection(listener.local)
 
     pytest.importorskip("uvloop", reason="asyncio's own loop accepts all that wait").run(scenario())
+
+
+def test_a_process_that_refuses_clients_says_so_although_each_refusal_frees_a_descriptor():
+    with used(1 - TO_ACCEPT - 2 / LIMIT):
+        assert has_room(TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
+        assert not RealHost().takes_clients()
+    with used(0.5):
+        assert RealHost().takes_clients()
