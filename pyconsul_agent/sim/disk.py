@@ -238,7 +238,7 @@ class SimFiles:
         return self._disk.has_file(path) or self._disk.has_dir(path)
 
     def is_dir(self, path: str) -> bool:
-        return self._disk.has_dir(self._normal(path))
+        return self._disk.has_dir(self._normal(path)) and bool(path)  # as on a real system, "" names nothing
 
     def list_dir(self, path: str) -> list[str]:
         return self._disk.children(self._normal(path))
