@@ -12,19 +12,31 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.errors import EnqueueTimeout, LeadershipTransferInProgress, NotLeader, RestoredWhileCommitting
-from pyconsul_agent.raft import election, follower, lease, membership, replication, snapshotting, transfer
+from pyconsul_agent.raft import (
+    election,
+    follower,
+    handover,
+    identity,
+    lease,
+    membership,
+    replication,
+    snapshotting,
+    transfer,
+)
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import VERIFIES_MAX, State, Ticket
-from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, LogReader, Ready, Refusal, Role
+from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, LogReader, Ready, Refusal, Reply, Role
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     Configuration,
+    EntryType,
     InstallSnapshotRequest,
     LogEntry,
+    LogState,
     RaftRequest,
     RaftResponse,
     RequestPreVoteRequest,
@@ -36,6 +48,8 @@ from pyconsul_agent.structs.raft import (
 )
 
 PROTOCOL_VERSION_MAX = 3
+HELD_MESSAGES_MAX = 4096
+"""Messages that wait for the disk. Only a disk that hangs collects so many, and their connections have timed out."""
 
 
 class Raft:
@@ -46,15 +60,27 @@ class Raft:
     """
 
     def __init__(
-        self, config: RaftConfig, me: Server, initial: InitialState, reader: LogReader, rng: random.Random, now: float
+        self,
+        config: RaftConfig,
+        me: Server,
+        initial: InitialState,
+        reader: LogReader,
+        rng: random.Random,
+        now: float,
+        new_log_id: bytes = b"",
     ) -> None:
-        """`me` is this server's ID and advertised "ip:port" (its suffrage is not looked at)."""
+        """`me` is this server's ID and advertised "ip:port" (its suffrage is not looked at).
+
+        `new_log_id` is proposed if this server leads a log without an ID. It is unique, and a later one sorts higher.
+        """
         hard = initial.hard_state
         s = State(config=config, me=me, rng=rng, log=Log(config, initial, reader))
         # A received snapshot gets its name before the term that came with it is on disk: after a crash in between our
         # term would be older than our own last entry's.
         s.term = max(hard.term, s.log.last_term)
         s.vote_term, s.voted_for = hard.vote_term, hard.voted_for
+        s.log_id, s.new_log_id, s.yielded = hard.log_id, new_log_id, hard.yielded
+        s.log_state = hard.log_state if s.term else LogState.NEW
         snapshotting.load(s, initial)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
@@ -75,6 +101,9 @@ class Raft:
             return
         if not s.config.protocol_version - 1 <= request.protocol_version <= PROTOCOL_VERSION_MAX:
             s.reply(token, None, "operation not supported with current protocol version")
+            return
+        if refusal := identity.refusal(s, request, now):
+            s.reply(token, None, refusal)
             return
         if s.role is Role.LEADER:
             replication.heard_from(s, request, now)
@@ -119,6 +148,10 @@ class Raft:
     def peer_refused(self, server_id: str, now: float) -> None:
         """Evidence of death: all connections with this server ended and a new dial was refused (not timed out)."""
         election.refused(self._s, server_id, now)
+
+    def leader_unreachable(self, server_id: str) -> None:
+        """Report to this leader that we cannot connect to its server port. An empty ID withdraws the report."""
+        self._s.unreachable_leader = server_id
 
     def tick(self, now: float) -> None:
         """Time has passed; call at `deadline` (earlier does no harm)."""
@@ -227,6 +260,8 @@ class Raft:
         if s.role is Role.LEADER and not s.stopped:
             self._lead(now)
         if s.storing:
+            if len(s.after) > HELD_MESSAGES_MAX:
+                self._drop_oldest_replies()
             if not (s.before or s.answers or s.events):
                 return None
             return self._emit(before_sync=tuple(s.before))
@@ -240,10 +275,10 @@ class Raft:
                 install = s.installing.effect
             elif s.reverting:
                 revert = s.revert_given = True
-        hard = HardState(s.term, s.vote_term, s.voted_for) if s.hard_dirty else None
+        committed = () if install or revert or not room else self._committed()  # first: it may bring the log's ID
+        hard = self._hard_state() if s.hard_dirty or s.standing_dirty else None
         trims = log.truncate_from is not None or log.compact_to is not None or s.settle
         stores = bool(entries) or hard is not None or install is not None or revert or trims
-        committed = () if install or revert or not room else self._committed()
         if not stores:
             if not (s.before or s.after or committed or s.answers or s.events):
                 return None
@@ -254,6 +289,7 @@ class Raft:
         log.truncate_from = log.compact_to = None
         s.settle = False
         s.storing, s.hard_storing, s.hard_dirty = True, s.hard_dirty, False
+        s.storing_since, s.standing_dirty = now, False
         return self._emit(
             flushed=True,
             before_sync=tuple(s.before),
@@ -267,6 +303,16 @@ class Raft:
             after_sync=tuple(s.after),
             committed=committed,
         )
+
+    def _hard_state(self) -> HardState:
+        s = self._s
+        return HardState(s.term, s.vote_term, s.voted_for, s.log_id, s.log_state, s.yielded)
+
+    def _drop_oldest_replies(self) -> None:
+        s = self._s
+        oldest, newest = s.after[: HELD_MESSAGES_MAX // 2], s.after[HELD_MESSAGES_MAX // 2 :]
+        s.before += [Reply(each.token, None, "the disk is stalled") for each in oldest if isinstance(each, Reply)]
+        s.after = [*(each for each in oldest if not isinstance(each, Reply)), *newest]
 
     def ready_to_apply(self, now: float) -> Ready | None:
         """Of a leader with entries both to store and to hand out: the next Ready, less all that is to be stored.
@@ -304,8 +350,11 @@ class Raft:
             if s.role is not Role.LEADER:
                 return
         membership.step(s, now)
-        transfer.step(s, now)
+        if not s.log_id and (proposal := identity.later_proposal(s)):
+            replication.append(s, EntryType.NOOP, proposal)
         replication.release(s)
+        handover.step(s, now)
+        transfer.step(s, now)
         replication.flush(s, now)
         lease.step(s)
 
@@ -318,6 +367,8 @@ class Raft:
         high = min(high, s.handed + s.config.ready_committed_max)
         entries = tuple(s.log.entries(low, high, s.config.ready_committed_bytes_max))
         s.handed = entries[-1].index
+        if not s.log_id:
+            identity.committed(s, entries)
         while s.tickets and s.tickets[0].index <= s.handed:
             waiting = s.tickets.popleft()
             s.tickets_bytes -= waiting.size
@@ -446,6 +497,29 @@ class Raft:
     def recovering(self) -> bool:
         """Whether this server needs the vote of every survivor of a recovery to lead."""
         return self._s.recovering
+
+    @property
+    def log_state(self) -> int:
+        """Whether this server's log is known to hold everything that it has acknowledged: a LogState."""
+        return self._s.log_state
+
+    @property
+    def is_stray(self) -> bool:
+        """Whether this server has given way to another cluster, and must serve nothing from its own data."""
+        return self._s.is_stray
+
+    def foreign_servers(self, now: float) -> list[str]:
+        """Return the IDs of the servers that were recently found to have the log of another cluster."""
+        return identity.foreign_servers(self._s, now)
+
+    def is_replica(self, server_id: str, now: float) -> bool:
+        """Of a leader: whether that server follows it, and has a complete log that matches the leader's."""
+        return replication.is_replica(self._s, server_id, now)
+
+    def write_pending_s(self, now: float) -> float:
+        """Return how long the current write to the log has taken so far; 0 if there is none."""
+        s = self._s
+        return now - s.storing_since if s.storing and s.installing is None and not s.reverting else 0.0
 
     def last_contact(self, now: float) -> float | None:
         """Seconds since the leader was heard (0 for the leader itself), None: never."""

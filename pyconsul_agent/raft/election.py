@@ -8,7 +8,7 @@ disk before it stands again. The first leader after a recovery needs the vote of
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.raft import messages, replication
 from pyconsul_agent.raft.quorum import find, is_voter, quorum_size, servers_of, voters
@@ -16,6 +16,7 @@ from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
 from pyconsul_agent.raft.state import PreVote, State
 from pyconsul_agent.raft.types import LEAVING, UNEXPECTED_COMMAND, Refusal, Role
 from pyconsul_agent.structs.raft import (
+    LogState,
     RaftResponse,
     RequestPreVoteRequest,
     RequestPreVoteResponse,
@@ -39,6 +40,9 @@ QUICK_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
 QUICK_TRIES = 10
 TRIES_AT_RETURN = 3
+STALLED_PATIENCE_S = 25.0
+"""How long a follower keeps its leader while its responses wait for its disk. The leader sends no more heartbeats then,
+until its connection times out after 10 s."""
 
 
 def tick(s: State, now: float) -> None:
@@ -63,6 +67,9 @@ def tick(s: State, now: float) -> None:
     contact, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
     if contact is not None and now - contact < timeout:
         s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
+        return
+    if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALLED_PATIENCE_S:
+        s.timer_at = _soon(s, now)  # we could not stand anyway, and our agent can still forward to the leader
         return
     last_leader = s.leader_address
     clear_leader(s)
@@ -98,7 +105,9 @@ def expire(s: State, due: float) -> None:
 
 
 def may_stand(s: State) -> bool:
-    """A voter whose log is not being replaced right now."""
+    """A voter whose log is not being replaced right now, and that has not given way to another cluster."""
+    if s.yielded:
+        return False
     return (is_voter(s.latest, s.me.id) or _leaves_undecided(s)) and not (s.installing or s.reverting or s.stopped)
 
 
@@ -138,7 +147,7 @@ def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: boo
     else:
         s.timer_at = now + s.random_timeout(s.config.election_timeout_s)
     s.event("raft_election_start", last_leader=last_leader)
-    if s.config.pre_vote and not from_transfer and not _is_quorum(s, {s.me.id}):
+    if s.config.pre_vote and not from_transfer and not _is_quorum(s, {s.me.id}, {}):
         _ask_pre_votes(s)
     else:
         _stand(s)
@@ -148,15 +157,29 @@ def _electors(s: State) -> Sequence[Server]:
     return servers_of(s.latest) if s.recovering else s.voting()
 
 
-def _is_quorum(s: State, server_ids: set[str]) -> bool:
+def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
     """Whether these servers can elect us.
 
     After a recovery an acknowledged entry may be on one survivor alone, so a majority proves nothing: only a log that
     every survivor accepts holds all such entries.
+
+    `weak` has the other voters that may have lost their logs. Suppose that A and B commit an entry while C is down,
+    and that B then loses its disk and A stops. The votes of B and C are a majority, but none of them has the entry. So
+    the voters with complete logs must meet every quorum without the help of the weak ones. That also covers a vote that
+    B gave in this term and has forgotten.
+
+    Servers that merely started empty are usually new. If every voter agrees, no better log exists, and waiting for one
+    would stop the cluster forever. A lone voter proves nothing that way: it may be replaying an old configuration.
     """
     electors = _electors(s)
     needed = len(electors) if s.recovering else quorum_size(len(electors))
-    return sum(server.id in server_ids for server in electors) >= needed
+    logs = {**weak, s.me.id: s.log_state}
+    states = [logs.get(server.id, LogState.COMPLETE) for server in electors if server.id in server_ids]
+    if len(states) < needed:
+        return False
+    if states.count(LogState.COMPLETE) > len(electors) - needed:
+        return True
+    return len(states) == len(electors) > 1 and LogState.LOST not in states
 
 
 def _ask_pre_votes(s: State) -> None:
@@ -171,7 +194,10 @@ def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftRespon
     """Count an answer of this round. A voter that knows no pre-votes counts as willing if it answers at all."""
     voter, asked = pre_vote.requests.pop(sequence), s.term + 1
     if isinstance(reply, RequestPreVoteResponse):
-        if not reply.granted:
+        if reply.weak_vote:
+            pre_vote.weak[voter] = reply.weak_vote
+            s.refusals[voter] = Refusal(asked, reply.term, is_weak=True)
+        elif not reply.granted:
             s.refusals[voter] = Refusal(asked, reply.term)
             if reply.term > asked:
                 _catch_up(s, reply.term, now)
@@ -179,7 +205,7 @@ def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftRespon
     elif not (isinstance(reply, RequestVoteResponse) or (isinstance(reply, str) and UNEXPECTED_COMMAND in reply)):
         return
     pre_vote.granted.add(voter)
-    if _is_quorum(s, pre_vote.granted) and may_stand(s):
+    if _is_quorum(s, pre_vote.granted, pre_vote.weak) and may_stand(s):
         s.timer_at = max(s.timer_at, _soon(s, now))
         _stand(s)
 
@@ -199,6 +225,7 @@ def _stand(s: State) -> None:
     set_term(s, s.term + 1)
     s.vote_term, s.voted_for, s.voted_id = s.term, s.address_bytes, s.me.id
     s.votes.clear()
+    s.weak_votes.clear()
     s.vote_requests.clear()
     s.event("raft_candidate", address=s.me.address, term=s.term)
     message = RequestVoteRequest(
@@ -225,19 +252,22 @@ def vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) 
     """Count an answer to a RequestVote of this very election; others are not known by their sequence any more."""
     voter = s.vote_requests.pop(sequence, None)
     if voter is not None and not reply.granted:
-        s.refusals[voter] = Refusal(s.term, reply.term)
+        s.refusals[voter] = Refusal(s.term, reply.term, is_weak=bool(reply.weak_vote))
     if reply.term > s.term:
         _catch_up(s, reply.term, now)
         return
-    if voter is None or s.role is not Role.CANDIDATE or not reply.granted or reply.term != s.term:
+    if voter is None or s.role is not Role.CANDIDATE or not (reply.granted or reply.weak_vote) or reply.term != s.term:
         return
-    s.refusals.pop(voter, None)
+    if reply.weak_vote:
+        s.weak_votes[voter] = reply.weak_vote
+    else:
+        s.refusals.pop(voter, None)
     s.votes.add(voter)
     _count(s, now)
 
 
 def _count(s: State, now: float) -> None:
-    if s.me.id in s.votes and _is_quorum(s, s.votes):
+    if s.me.id in s.votes and _is_quorum(s, s.votes, s.weak_votes):
         tally = sum(server.id in s.votes for server in s.voting())
         s.votes.clear()
         s.vote_requests.clear()
@@ -255,8 +285,17 @@ def vote_request(s: State, token: int, request: RequestVoteRequest, now: float) 
     if granted:
         s.trusted_contact = s.last_contact = now
         s.pre_vote = None
-    response = RequestVoteResponse(**messages.header(s), term=s.term, granted=granted)
+    weak = _weakness(s, request) if granted else LogState.COMPLETE
+    if granted and not weak:
+        s.complete_log()
+    response = RequestVoteResponse(**messages.header(s), term=s.term, granted=granted and not weak, weak_vote=weak)
     s.reply(token, response, wait=not durable)
+
+
+def _weakness(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> int:
+    """Return the LogState under which our vote counts. In a cluster's first election, an empty log has lost nothing."""
+    is_founding = s.log_state == LogState.NEW and request.last_log_index <= 1
+    return LogState.COMPLETE if is_founding else s.log_state
 
 
 def _decide(
@@ -339,7 +378,10 @@ def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: 
         and (known is None or known.suffrage == Suffrage.VOTER)
         and _log_is_up_to_date(s, request.last_log_term, request.last_log_index)
     )
-    s.reply(token, RequestPreVoteResponse(**messages.header(s), term=max(s.term, request.term), granted=granted))
+    weak = _weakness(s, request) if granted else LogState.COMPLETE
+    term = max(s.term, request.term)
+    response = RequestPreVoteResponse(**messages.header(s), term=term, granted=granted and not weak, weak_vote=weak)
+    s.reply(token, response)
     if s.quick_tries and not s.leader_address and known is not None:
         _take_turns(s, request, known.id, now, granted=granted)
 

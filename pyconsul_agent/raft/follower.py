@@ -7,7 +7,7 @@ reference takes the follower's last index, which may be a leftover of another le
 from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, LeadershipLost
-from pyconsul_agent.raft import membership, messages
+from pyconsul_agent.raft import identity, membership, messages
 from pyconsul_agent.raft.roles import become_follower, heard_leader, set_leader
 from pyconsul_agent.raft.state import Installing, State
 from pyconsul_agent.raft.types import Done, InstallSnapshot, Role
@@ -19,6 +19,7 @@ from pyconsul_agent.structs.raft import (
     InstallSnapshotRequest,
     InstallSnapshotResponse,
     LogEntry,
+    LogState,
     SnapshotMeta,
 )
 from pyconsul_agent.wire import msgpack
@@ -62,8 +63,12 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     vouched = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, vouched, s.log.last)
-    if not s.caught_up_at and commit == request.leader_commit_index and s.log.term(commit) == s.term:
-        s.caught_up_at = commit  # a new leader's commit index is behind until an entry of its own term is committed
+    identity.adopt(s, request.log_id)
+    is_behind = not s.caught_up_at or s.log_state != LogState.COMPLETE
+    if is_behind and commit == request.leader_commit_index and s.log.term(commit) == s.term:
+        # A new leader's commit index is behind until an entry of its own term is committed.
+        s.caught_up_at = s.caught_up_at or commit
+        s.complete_log()
     if s.unproven and commit >= s.unproven:
         s.unproven, s.settle = 0, True
     if commit > s.commit_index:
@@ -167,6 +172,8 @@ def _response(s: State, last_log: int, *, success: bool, no_retry_backoff: bool 
         last_log=last_log,
         success=success,
         no_retry_backoff=no_retry_backoff,
+        log_state=s.log_state,
+        cannot_connect=bool(s.unreachable_leader) and s.unreachable_leader == s.leader_id,
     )
 
 
@@ -208,6 +215,7 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
         configuration_index=configuration_index,
         size=request.size,
     )
+    identity.adopt(s, request.log_id)
     s.installing = Installing(InstallSnapshot(token, meta, request.unproven), request)
 
 

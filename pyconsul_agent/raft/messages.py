@@ -10,7 +10,9 @@ from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.raft.state import State
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
+    Claim,
     Configuration,
+    EntryDigest,
     EntryType,
     InstallSnapshotRequest,
     LogEntry,
@@ -28,23 +30,32 @@ class Header(TypedDict):
     protocol_version: int
     id: bytes
     addr: bytes
+    log_id: bytes | None
 
 
 def header(s: State) -> Header:
     """Ours; `id` and `addr` are read by raft 1.7 and harmless to 1.3."""
-    return {"protocol_version": s.config.protocol_version, "id": s.me.id.encode(), "addr": s.address_bytes}
+    return {
+        "protocol_version": s.config.protocol_version,
+        "id": s.me.id.encode(),
+        "addr": s.address_bytes,
+        "log_id": s.log_id or None,
+    }
 
 
-def heartbeat(s: State) -> AppendEntriesRequest:
+def heartbeat(s: State, *, with_claim: bool = False) -> AppendEntriesRequest:
     """Only term and leader, so that the receiver answers without queueing (section 1)."""
     return AppendEntriesRequest(
         **header(s),
         term=s.term,
         leader=s.address_bytes,
+        claim=Claim(voters=len(s.voting()), last_index=s.log.last) if with_claim else None,
     )
 
 
-def append(s: State, previous: int, previous_term: int, entries: Sequence[LogEntry]) -> AppendEntriesRequest:
+def append(
+    s: State, previous: int, previous_term: int, entries: Sequence[LogEntry], digest: EntryDigest | None = None
+) -> AppendEntriesRequest:
     """Entries after (previous, previous_term), perhaps none, and our commit index."""
     return AppendEntriesRequest(
         **header(s),
@@ -54,6 +65,7 @@ def append(s: State, previous: int, previous_term: int, entries: Sequence[LogEnt
         prev_log_term=previous_term,
         entries=tuple(entries),
         leader_commit_index=s.committed,
+        prev_log_digest=digest,
     )
 
 

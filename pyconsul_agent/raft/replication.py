@@ -13,17 +13,18 @@ from __future__ import annotations
 from operator import attrgetter
 
 from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.raft import lease, messages
-from pyconsul_agent.raft.quorum import quorum_size, quorum_value, servers_of
+from pyconsul_agent.raft import identity, lease, messages
+from pyconsul_agent.raft.quorum import is_voter, quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower
-from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, Peer, Sent, State
-from pyconsul_agent.raft.types import Role
+from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, Fitness, Peer, Sent, State
+from pyconsul_agent.raft.types import ANOTHER_LEADER, ANOTHER_LOG, Role
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
     AppendEntriesResponse,
     EntryType,
     InstallSnapshotResponse,
     LogEntry,
+    LogState,
     RaftRequest,
     RaftResponse,
 )
@@ -44,8 +45,10 @@ def start(s: State, now: float) -> None:
     s.leader_address, s.leader_id = s.me.address, s.me.id
     s.term_start, s.released = s.log.last + 1, s.log.last
     s.peers.clear()
+    s.fitness, s.outranked = Fitness(), False
+    s.complete_log()
     sync_peers(s, now)
-    append(s, EntryType.NOOP, None)
+    append(s, EntryType.NOOP, identity.first_proposal(s))
 
 
 def append(
@@ -160,7 +163,7 @@ def _flush_heartbeat(s: State, peer: Peer, wanted: int, now: float) -> None:
     proof = newest <= wanted and not peer.heartbeats and peer.heartbeat_failures == 0
     if not (due or proof):
         return
-    sequence = s.request(peer.server, messages.heartbeat(s), heartbeat=True)
+    sequence = s.request(peer.server, messages.heartbeat(s, with_claim=peer.is_foreign), heartbeat=True)
     peer.heartbeats[sequence] = now
     if proof:
         peer.served_at = now
@@ -201,7 +204,8 @@ def _send_entries(s: State, peer: Peer, now: float) -> bool:
         high = min(s.released, previous + config.append_entries_max)
         entries = log.entries(peer.next, high, config.append_bytes_max)
         assert entries, f"stored entry {peer.next} is missing"
-    sequence = s.request(peer.server, messages.append(s, previous, previous_term, entries))
+    digest = None if peer.pipelining else identity.stored_digest(s, previous)
+    sequence = s.request(peer.server, messages.append(s, previous, previous_term, entries, digest))
     sent = Sent(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))
     peer.appends[sequence] = sent
     peer.appends_bytes += sent.size
@@ -233,12 +237,22 @@ def replied(s: State, sequence: int, reply: RaftResponse | str | None, now: floa
     """Take an answer to one of this reign's requests; False when `sequence` is none of them."""
     for peer in s.peers.values():
         if sequence in peer.heartbeats:
-            _heartbeat_replied(s, peer, sequence, reply, now)
+            _heartbeat_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
             return True
         if sequence in peer.appends:
-            _append_replied(s, peer, sequence, reply, now)
+            _append_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
             return True
     return False
+
+
+def _unless_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now: float) -> RaftResponse | str | None:
+    """Treat the response of a server that does not accept us as lost: it is no contact with a member of our quorum."""
+    if not isinstance(reply, str):
+        return reply
+    if reply == ANOTHER_LOG:
+        peer.is_foreign, peer.match = True, 0
+        identity.met_foreign(s, peer.server.id, peer.server.address, now)
+    return None if reply in (ANOTHER_LOG, ANOTHER_LEADER) else reply
 
 
 def _heartbeat_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
@@ -253,6 +267,10 @@ def _heartbeat_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse 
     contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
         lease.acknowledged(peer, sequence, at)
+        peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
+        s.fitness.has_complaints |= reply.cannot_connect
+        if reply.log_state != LogState.COMPLETE and not peer.appends:
+            peer.commit_known = peer.commit_sent = 0  # a request with the commit index finds out what it lacks
 
 
 def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
@@ -278,11 +296,19 @@ def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | s
         peer.commit_known = max(peer.commit_known, min(sent.commit, sent.last))
         if not peer.pipelining:
             peer.pipelining = True
+            _logs_match(s, peer, reply)
             s.event("raft_pipelining", peer_id=peer.server.id, address=peer.server.address)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot:
         _refused(s, peer, sent, reply, now)
     else:
         _failed(s, peer, sent, now)
+
+
+def _logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
+    peer.is_foreign, peer.lacks_log_id = False, not reply.log_id
+    s.foreign.pop(peer.server.id, None)
+    if is_voter(s.latest, peer.server.id):
+        identity.adopt(s, reply.log_id)
 
 
 def _outranked(s: State, term: int, now: float) -> None:
@@ -305,6 +331,7 @@ def _accepted(s: State, peer: Peer, sequence: int, sent: Sent, now: float) -> No
 
 def _refused(s: State, peer: Peer, sent: Sent, reply: AppendEntriesResponse, now: float) -> None:
     _leave_pipeline(s, peer)
+    peer.match = min(peer.match, reply.last_log)  # it may have lost entries that it had acknowledged
     peer.next = max(min(sent.previous, reply.last_log + 1), 1)
     if reply.no_retry_backoff and sent.previous > 0:
         return
@@ -337,6 +364,14 @@ def answers(s: State, server_id: str, now: float) -> bool:
     """Whether this server follows us, as far as its last answers tell."""
     peer = s.peers.get(server_id)
     return peer is not None and not peer.heartbeat_failures and now - peer.leased_at < s.config.heartbeat_timeout_s
+
+
+def is_replica(s: State, server_id: str, now: float) -> bool:
+    """Whether this server follows us, has accepted our log, and lacks nothing that it has ever acknowledged."""
+    if not answers(s, server_id, now):
+        return False
+    peer = s.peers[server_id]
+    return peer.match > 0 and peer.log_state == LogState.COMPLETE
 
 
 def contact(peer: Peer, now: float) -> None:

@@ -40,7 +40,7 @@ def heard_leader(s: State, now: float) -> None:
     s.bound_until = now + s.config.read_lease_s
     s.forget_at = None
     s.quick_tries = 0
-    s.deferred = False
+    s.deferred = s.outranked = False
     s.pre_vote = None  # to stand now would be a vote against the lease that we have just renewed
     s.refusals.clear()
 
@@ -69,9 +69,11 @@ def become_follower(s: State, now: float, term: int | None = None) -> None:
 
 def _end_reign(s: State) -> None:
     s.peers.clear()
-    kept = [waiting for waiting in s.tickets if waiting.index <= s.commit_index]
+    # A committed entry is applied only once it is durable here. Callers must not wait for a disk that may never return.
+    last_kept = min(s.commit_index, s.log.stable) if s.fitness.is_handing_over else s.commit_index
+    kept = [waiting for waiting in s.tickets if waiting.index <= last_kept]
     for waiting in s.tickets:
-        if waiting.index > s.commit_index:
+        if waiting.index > last_kept:
             s.answer(waiting.ticket, waiting.index, LeadershipLost())
     s.tickets.clear()
     s.tickets.extend(kept)  # committed: they end well when their entries go out

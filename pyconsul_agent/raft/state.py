@@ -17,6 +17,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.raft import (
     Configuration,
     InstallSnapshotRequest,
+    LogState,
     RaftRequest,
     RaftResponse,
     Server,
@@ -57,7 +58,7 @@ class Peer(MutableRecord):
     """When the next regular heartbeat is due."""
     match: int = 0
     """Highest index up to which it has confirmed that its durable log equals ours; 0 until then. `match <= log.last`,
-    and it never decreases. The commit index follows from the voters' `match`."""
+    and it decreases only if the peer has lost entries. The commit index follows from the voters' `match`."""
     pipelining: bool = False
     """False (probing): `appends` holds at most one request. True from an accepted AppendEntries until the next refusal,
     failure or snapshot: requests leave without waiting, up to the `inflight_*` limits."""
@@ -95,6 +96,29 @@ class Peer(MutableRecord):
     dropped once it has that entry and was sent its commit, when a request fails, or at `leaving_until`."""
     leaving_until: float = 0.0
     """Has a meaning only while `leaving_index` is set."""
+    log_state: int = LogState.COMPLETE
+    cannot_connect: bool = False
+    """As in its last response to a heartbeat."""
+    lacks_log_id: bool = False
+    """It has accepted our entries in this term, and had no log ID then."""
+    is_foreign: bool = False
+    """Its last response said that it has the log of another cluster."""
+
+
+class Fitness(MutableRecord):
+    """What `handover` knows about this leader's disk and port. It lasts for one term of leadership."""
+
+    timed_index: int = 0
+    """The entry whose write is being timed, or 0."""
+    timed_since: float = 0.0
+    quorum_took_s: float | None = None
+    """How long the other voters needed to commit that entry, if they were faster than our disk."""
+    slow_writes_s: float = 0.0
+    """The total time of the consecutive slow writes before the one that is being timed."""
+    has_complaints: bool = False
+    """Some peer may have `cannot_connect` set."""
+    is_handing_over: bool = False
+    retry_at: float = float("-inf")
 
 
 class Ticket(MutableRecord):
@@ -112,6 +136,8 @@ class PreVote(MutableRecord):
     """IDs of those who would vote for us, our own included."""
     requests: dict[int, str]
     """Sequence -> voter's ID, of those whose answers still count."""
+    weak: dict[str, int] = field(default_factory=dict)
+    """Voter's ID -> LogState, for those in `granted` that may have lost entries."""
 
 
 class Transfer(MutableRecord):
@@ -163,6 +189,17 @@ class State(MutableRecord):
     goes to `after`."""
     storing: bool = False
     """A Ready with `must_sync` awaits its `advance`. There is at most one at a time."""
+    storing_since: float = 0.0
+    log_id: bytes = b""
+    """The identity of our log; empty until one is known to be committed. It never changes afterwards."""
+    new_log_id: bytes = b""
+    """The ID that we propose if we lead a log without one. Empty: we propose none."""
+    log_state: int = LogState.COMPLETE
+    """Unless it is COMPLETE, our votes are weak (`election._is_quorum`)."""
+    yielded: bool = False
+    """We were the only voter and gave way to another cluster. We never stand again, until an operator recovers us."""
+    standing_dirty: bool = False
+    """`log_id`, `log_state` or `yielded` have changed since a Ready last took them."""
     snapshot: SnapshotMeta | None = None
     """The newest stored snapshot. Its index is `log.snapshot_index`."""
     configurations: list[tuple[int, Configuration]] = field(default_factory=list)
@@ -207,11 +244,21 @@ class State(MutableRecord):
     """Being about to leave, we have let the others stand first since a leader was last heard."""
     installing: Installing | None = None
     """While it is set, we refuse entries and further snapshots, and do not stand for election."""
+    foreign: dict[str, float] = field(default_factory=dict)
+    """Server's ID -> when it last turned out to have the log of another cluster; the oldest first."""
+    diverged_from: tuple[bytes | None, int] | None = None
+    """ID and term of a leader whose log differs from ours in an entry with the same index and term."""
+    outranked: bool = False
+    """The leader of a larger or older cluster has claimed us, and we have had no leader of our own since."""
+    unreachable_leader: str = ""
+    """The ID of a leader whose server port we cannot connect to."""
     # candidate
     pre_vote: PreVote | None = None
     """The latest round, until a leader is heard, a vote is given or the term changes. `role` stays what it was."""
     votes: set[str] = field(default_factory=set)
     """IDs of those who voted for us in `term`; our own only once it is durable. Empty unless we are a candidate."""
+    weak_votes: dict[str, int] = field(default_factory=dict)
+    """Voter's ID -> LogState, for the others in `votes` that may have lost entries."""
     vote_requests: dict[int, str] = field(default_factory=dict)
     """Sequence -> voter's ID, of this election only."""
     refusals: dict[str, Refusal] = field(default_factory=dict)
@@ -222,6 +269,9 @@ class State(MutableRecord):
     term_start: int = 0
     """Index of the Noop that began our leadership. Replicas are counted towards a commit only from there on, and reads
     are proven and membership changes begun only once `commit_index >= term_start`."""
+    fitness: Fitness = field(default_factory=Fitness)
+    proposed_in_term: int = 0
+    """The last term in which we proposed a log ID."""
     busy_at: float = float("-inf")
     """When several entries or proofs last waited for a quorum together."""
     released: int = 0
@@ -296,6 +346,17 @@ class State(MutableRecord):
     def recovering(self) -> bool:
         """Whether our log still ends in the snapshot of a recovery: no leader has added to it since."""
         return self.snapshot is not None and self.snapshot.recovered and self.log.last == self.snapshot.index
+
+    @property
+    def is_stray(self) -> bool:
+        """Whether our data belong to another cluster than the one that we are in."""
+        return self.yielded or self.outranked
+
+    def complete_log(self) -> None:
+        """Record that our log holds every committed entry that we may ever have acknowledged."""
+        if self.log_state != LogState.COMPLETE:
+            self.log_state = LogState.COMPLETE
+            self.standing_dirty = True
 
     def voting(self) -> list[Server]:
         """The voters of the latest configuration, worked out once for each; not to be changed."""

@@ -38,12 +38,23 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from pyconsul_agent.record import Record, field
-from pyconsul_agent.structs.raft import Configuration, LogEntry, RaftRequest, RaftResponse, Server, SnapshotMeta
+from pyconsul_agent.structs.raft import (
+    Configuration,
+    LogEntry,
+    LogState,
+    RaftRequest,
+    RaftResponse,
+    Server,
+    SnapshotMeta,
+)
 
 UNEXPECTED_COMMAND = "unexpected command"
 """The error text of a peer that does not know a request."""
 LEAVING = "server is leaving"
 """Ours: the error text with which a TimeoutNow is declined."""
+ANOTHER_LOG = "the two servers have the logs of different clusters"
+ANOTHER_LEADER = "the server has a leader, and does not know the sender as a voter"
+"""Ours: the error texts with which `identity` refuses a request."""
 
 
 class Role(enum.Enum):
@@ -63,6 +74,8 @@ class Refusal(Record):
 
     asked_in_term: int
     term: int
+    is_weak: bool = False
+    """The voter agreed, but it may have lost its log, so its vote counts only together with enough others."""
 
 
 class HardState(Record):
@@ -71,6 +84,10 @@ class HardState(Record):
     term: int = 0
     vote_term: int = 0
     voted_for: bytes = b""
+    log_id: bytes = b""
+    log_state: int = LogState.COMPLETE
+    yielded: bool = False
+    """The last three are the server's standing; see the fields of `State`. No message waits for them."""
 
 
 class Request(Record, eq=False):

@@ -30,6 +30,16 @@ class Suffrage(enum.IntEnum):
     STAGING = 2
 
 
+class LogState(enum.IntEnum):
+    """Ours: whether a server's log is known to hold every entry that the server has ever acknowledged."""
+
+    COMPLETE = 0
+    NEW = 1
+    """The server started without a log, and has not caught up yet. It may be new, or its disk may have been wiped."""
+    LOST = 2
+    """The server set a damaged log aside, and has not caught up yet."""
+
+
 class LogEntry(GoStruct):
     """One entry of the log. `type` is an EntryType value; unknown ones are kept as they came."""
 
@@ -61,6 +71,22 @@ class RPCHeader(GoStruct):
     protocol_version: int = wire("ProtocolVersion", default=0)
     id: bytes | None = wire("ID", default=None, omit_zero=True)
     addr: bytes | None = wire("Addr", default=None, omit_zero=True)
+    log_id: bytes | None = wire("LogID", default=None, omit_zero=True)
+    """Ours: the identity of the sender's log, if it has one (`raft.identity`). Others do not read it."""
+
+
+class EntryDigest(GoStruct):
+    """Ours: what distinguishes two entries with the same index and term. `time_ns` is 0 for an entry without a time."""
+
+    checksum: int = wire("Checksum", default=0)
+    time_ns: int = wire("Time", default=0)
+
+
+class Claim(GoStruct):
+    """Ours: the size of a leader's cluster, for a server that has the log of another."""
+
+    voters: int = wire("Voters", default=0)
+    last_index: int = wire("LastIndex", default=0)
 
 
 class AppendEntriesRequest(RPCHeader):
@@ -72,6 +98,10 @@ class AppendEntriesRequest(RPCHeader):
     prev_log_term: int = wire("PrevLogTerm", default=0)
     entries: tuple[LogEntry, ...] | None = wire("Entries", default=None)
     leader_commit_index: int = wire("LeaderCommitIndex", default=0)
+    prev_log_digest: EntryDigest | None = wire("PrevLogDigest", default=None, omit_zero=True)
+    """Ours: sent while the leader looks for the place where the two logs match."""
+    claim: Claim | None = wire("Claim", default=None, omit_zero=True)
+    """Ours: in heartbeats to a server that has refused the leader's log."""
 
 
 class AppendEntriesResponse(RPCHeader):
@@ -81,6 +111,10 @@ class AppendEntriesResponse(RPCHeader):
     last_log: int = wire("LastLog", default=0)
     success: bool = wire("Success", default=False)
     no_retry_backoff: bool = wire("NoRetryBackoff", default=False)
+    log_state: int = wire("LogState", default=0, omit_zero=True)
+    """Ours: the follower's LogState."""
+    cannot_connect: bool = wire("CannotConnect", default=False, omit_zero=True)
+    """Ours: the follower cannot connect to the leader's server port."""
 
 
 class RequestVoteRequest(RPCHeader):
@@ -99,6 +133,8 @@ class RequestVoteResponse(RPCHeader):
     term: int = wire("Term", default=0)
     peers: bytes | None = wire("Peers", default=None)
     granted: bool = wire("Granted", default=False)
+    weak_vote: int = wire("WeakVote", default=0, omit_zero=True)
+    """Ours: the LogState of a voter that agrees, but may have lost entries. `granted` is false then."""
 
 
 class RequestPreVoteRequest(RPCHeader):
@@ -114,6 +150,8 @@ class RequestPreVoteResponse(RPCHeader):
 
     term: int = wire("Term", default=0)
     granted: bool = wire("Granted", default=False)
+    weak_vote: int = wire("WeakVote", default=0, omit_zero=True)
+    """As in RequestVoteResponse."""
 
 
 class InstallSnapshotRequest(RPCHeader):

@@ -297,6 +297,28 @@ _EVENTS: dict[str, Template] = {
         _RAFT,
         "failed to contact quorum of nodes, stepping down",
     ),
+    "raft_handover": _simple(
+        WARN,
+        "Handing leadership to another server: {reason}",
+        _RAFT,
+        "handing leadership to another server",
+        pairs={"reason": "reason"},
+    ),
+    "raft_foreign_log": _simple(
+        ERROR,
+        "Refusing server {address}: it has the log of another cluster",
+        _RAFT,
+        "refusing a server that has the log of another cluster; run `troubleshoot` to see how to fix this",
+        pairs={"id": "peer_id", "address": "address"},
+    ),
+    "raft_stray": _simple(
+        ERROR,
+        "This server has the log of another cluster than the one that {address} leads, and serves no requests",
+        _RAFT,
+        "this server has the log of another cluster than the one that it has joined, and serves no requests; to "
+        "make it a member, stop it, remove any bootstrap setting, move the raft directory away and start it",
+        pairs={"leader": "address"},
+    ),
     "raft_no_peers": _simple(
         INFO,  # compat: Consul warns, though every server waits like this for the others
         "EnableSingleNode disabled, and no known peers. Aborting election.",

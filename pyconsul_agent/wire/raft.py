@@ -90,12 +90,14 @@ class RequestEncoder:
 
     def encode(self, message: RaftRequest) -> bytes:
         """Type byte and map."""
-        if type(message) is not AppendEntriesRequest or not message.entries:
+        if type(message) is not AppendEntriesRequest or not message.entries or message.prev_log_digest:
             return encode_request(message)
         before = msgpack.pack({"Addr": message.addr})[1:] if message.addr else b""
         fields: dict[str, object] = {"ID": message.id} if message.id else {}
         fields["Leader"] = message.leader
         fields["LeaderCommitIndex"] = message.leader_commit_index
+        if message.log_id:
+            fields["LogID"] = message.log_id
         fields["PrevLogEntry"] = message.prev_log_entry
         fields["PrevLogTerm"] = message.prev_log_term
         fields["ProtocolVersion"] = message.protocol_version

@@ -918,3 +918,10 @@ def test_restarted_only_voter_stands_as_soon_as_no_lease_can_rest_on_it():
     again.lead_alone()
     three = One(disk=One(config=config).disk, config=config)
     assert three.raft.deadline >= three.now + config.heartbeat_timeout_s
+
+
+def test_an_entry_that_conflicts_with_a_committed_one_is_refused():
+    one = One()
+    assert one.ask(append(2, (1, 1), [(2, 2)], commit=2)).success
+    assert one.ask(append(3, (1, 1), [(2, 3)])).error == "entry conflicts with a committed one"
+    assert one.raft.term_at(2) == 2

@@ -156,6 +156,7 @@ def test_far_behind_server_gets_a_snapshot():
         await until(lambda: min(leader.disk.log, default=10**6) > 20)
         for n in range(5):
             await cluster.write(b"more%d" % n)
+        await asyncio.sleep(1)  # a request from before the compaction may still be waiting for its connection
         late.process.start()
         await until(lambda: late.node is not None and late.machine.restores > 0)
         await cluster.level()

@@ -1,0 +1,70 @@
+"""A leader that cannot do its work hands leadership to a server that can (docs/internals/raft.md#handover).
+
+Heartbeats need neither the disk nor an incoming connection, so no follower ever notices that these have failed. The
+leader has to notice, and it acts only on evidence that the other voters are a quorum that does better:
+
+* Its disk hangs or is far too slow. The leader times one entry after another, and compares its own disk with the
+  commit. An entry that is committed before it is durable here was stored by a quorum of the others. Equally slow disks
+  and a busy machine delay both times, so they never cause a handover.
+* A quorum of the other voters report in their responses that they cannot connect to it.
+"""
+
+from __future__ import annotations
+
+from pyconsul_agent.raft import replication, transfer
+from pyconsul_agent.raft.quorum import quorum_size
+from pyconsul_agent.raft.state import State
+
+SLOW_WRITE_S = 1.0
+SLOW_FACTOR = 4.0
+"""A write is slow if it takes `SLOW_WRITE_S`, and this many times as long as the other voters needed."""
+STALL_S = 4.0
+"""The total time of consecutive slow writes, the current one included, after which the leader hands over."""
+RETRY_S = 5.0
+"""The pause between the end of a failed handover and the next attempt."""
+
+SLOW_DISK = "its disk is stalled or much slower than the disks of the other servers"
+UNREACHABLE = "the other servers cannot connect to its server port"
+
+
+def step(s: State, now: float) -> None:
+    """Time the disk, and start a leadership transfer if another server would do better."""
+    if _slow_writes_s(s, now) >= max(STALL_S, s.config.leader_lease_timeout_s):
+        _hand_over(s, SLOW_DISK, now)
+    elif s.fitness.has_complaints and _is_unreachable(s, now):
+        _hand_over(s, UNREACHABLE, now)
+
+
+def _slow_writes_s(s: State, now: float) -> float:
+    """Return the total time of the consecutive slow writes up to now."""
+    fitness = s.fitness
+    if not fitness.timed_index:
+        if s.released > s.log.stable:
+            fitness.timed_index, fitness.timed_since, fitness.quorum_took_s = s.released, now, None
+        return 0.0
+    took_s = now - fitness.timed_since
+    is_durable = s.log.stable >= fitness.timed_index
+    if fitness.quorum_took_s is None and not is_durable and s.commit_index >= fitness.timed_index:
+        fitness.quorum_took_s = took_s
+    is_slow = fitness.quorum_took_s is not None and took_s > max(SLOW_WRITE_S, SLOW_FACTOR * fitness.quorum_took_s)
+    total_s = fitness.slow_writes_s + took_s if is_slow else 0.0
+    if is_durable:
+        fitness.timed_index, fitness.slow_writes_s = 0, total_s
+    return total_s
+
+
+def _is_unreachable(s: State, now: float) -> bool:
+    voters = s.voting()
+    others = [s.peers[server.id] for server in voters if server.id != s.me.id]
+    complaining = [peer for peer in others if peer.cannot_connect and replication.answers(s, peer.server.id, now)]
+    s.fitness.has_complaints = bool(complaining)
+    return len(complaining) >= quorum_size(len(voters))
+
+
+def _hand_over(s: State, reason: str, now: float) -> None:
+    if s.transfer is not None or s.restoring or now < s.fitness.retry_at:
+        return
+    s.fitness.retry_at = now + s.config.election_timeout_s + RETRY_S
+    s.fitness.is_handing_over = True
+    s.event("raft_handover", reason=reason)
+    transfer.start(s, "", now)

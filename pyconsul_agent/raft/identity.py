@@ -1,0 +1,197 @@
+"""The identity of a log, which keeps the logs of two clusters apart (docs/internals/raft.md#log-identity).
+
+Raft assumes that two entries with the same index and term are the same entry. That holds only within one cluster: every
+cluster begins with term 2 at index 2. So a log has an ID, which every request carries and every server checks first.
+
+A leader proposes the ID in a no-op entry, which Consul ignores. The first one that is committed counts. A server learns
+it from that entry or from a leader whose entries it accepts, and keeps it with its term. Consul and earlier releases
+send no ID, so a missing ID is never a reason to refuse a request.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+
+from pyconsul_agent.raft.quorum import is_voter, servers_of, voters
+from pyconsul_agent.raft.roles import become_follower
+from pyconsul_agent.raft.state import State
+from pyconsul_agent.raft.types import ANOTHER_LEADER, ANOTHER_LOG, Role
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.structs.raft import (
+    AppendEntriesRequest,
+    EntryDigest,
+    EntryType,
+    InstallSnapshotRequest,
+    LogEntry,
+    RaftRequest,
+)
+
+PROPOSAL_PREFIX = b"pyconsul-log-id:"
+FOREIGN_SERVERS_MAX = 64
+FOREIGN_REMEMBERED_S = 30.0
+"""How long a server counts as foreign after the last refusal. A leader asks each of its peers far more often."""
+
+
+# -- getting an ID ----------------------------------------------------------------------------------------------
+def first_proposal(s: State) -> bytes | None:
+    """Return the data of a new leader's first entry: a proposal, if no other server can have an ID for this log."""
+    is_alone = len(servers_of(s.latest)) == 1
+    return _proposal(s) if s.log.last <= 1 or is_alone else None
+
+
+def later_proposal(s: State) -> bytes | None:
+    """Return a proposal for a log that began without an ID, once every peer has reported that it has none either.
+
+    A quorum is not enough. A server that joined through a snapshot of Consul has never seen the entry with the ID. If
+    it proposed another while the only server that knows the first is down, that server would be refused on its return.
+    """
+    if s.handed < s.term_start or s.transfer is not None or s.restoring:
+        return None
+    return _proposal(s) if all(peer.lacks_log_id for peer in s.peers.values()) else None
+
+
+def _proposal(s: State) -> bytes | None:
+    if s.log_id or not s.new_log_id or s.proposed_in_term == s.term:
+        return None
+    s.proposed_in_term = s.term
+    return PROPOSAL_PREFIX + s.new_log_id
+
+
+def committed(s: State, entries: Iterable[LogEntry]) -> None:
+    """Adopt the first ID that these committed entries propose."""
+    for entry in entries:
+        if entry.type == EntryType.NOOP and entry.data and entry.data.startswith(PROPOSAL_PREFIX):
+            adopt(s, entry.data.removeprefix(PROPOSAL_PREFIX))
+
+
+def adopt(s: State, log_id: bytes | None) -> None:
+    """Keep the ID of a log that matches ours, unless we have one."""
+    if log_id and not s.log_id:
+        s.log_id = log_id
+        s.standing_dirty = True
+
+
+# -- refusing others --------------------------------------------------------------------------------------------
+def digest_of(entry: LogEntry) -> EntryDigest:
+    """Return what tells two entries with the same index and term apart."""
+    at = entry.appended_at
+    time_ns = 0 if at.is_zero else at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds
+    return EntryDigest(checksum=zlib.crc32(entry.data or b"", entry.type), time_ns=time_ns)
+
+
+def stored_digest(s: State, index: int) -> EntryDigest | None:
+    """Return the digest of our entry at `index`, or None if there is none that can be compared.
+
+    Entry 1 never is: each founding server writes its own, with the servers in any order.
+    """
+    if index < 2 or not s.log.first <= index <= s.log.last:
+        return None
+    return digest_of(s.log.entries(index, index, 0)[0])
+
+
+def refusal(s: State, request: RaftRequest, now: float) -> str:
+    """Return why a request must not be processed at all, or an empty text."""
+    if s.log_id and request.log_id and request.log_id != s.log_id:
+        return _refuse(s, request, now)
+    if not isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
+        return ""
+    if s.diverged_from == (request.id, request.term):
+        return _refuse(s, request, now)
+    if isinstance(request, AppendEntriesRequest) and request.prev_log_digest and _has_diverged(s, request):
+        s.diverged_from = request.id, request.term
+        return _refuse(s, request, now)
+    if (request.addr or request.leader or b"").decode("utf-8", "replace") == s.leader_address:
+        return ""
+    return ANOTHER_LEADER if _has_live_leader(s, now) and not _is_known_voter(s, request) else ""
+
+
+def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
+    """Whether we have another entry under the index and term of the sender's previous one.
+
+    This finds logs that have no ID yet, and the two halves of a cluster that went on separately after a recovery.
+    Consul before 1.10 drops the time of an entry, so a missing time is not compared.
+    """
+    theirs, index = request.prev_log_digest, request.prev_log_entry
+    ours = stored_digest(s, index) if s.log.term(index) == request.prev_log_term else None
+    if theirs is None or ours is None:
+        return False
+    times_differ = bool(ours.time_ns and theirs.time_ns) and ours.time_ns != theirs.time_ns
+    return times_differ or ours.checksum != theirs.checksum
+
+
+def _has_live_leader(s: State, now: float) -> bool:
+    if s.role is Role.LEADER:
+        return True
+    contact = s.trusted_contact
+    return bool(s.leader_address) and contact is not None and now - contact < s.config.heartbeat_timeout_s
+
+
+def _is_known_voter(s: State, request: AppendEntriesRequest | InstallSnapshotRequest) -> bool:
+    """Whether the sender could have been elected, as far as we know. Without a configuration, any server could.
+
+    If a real leader is unknown here because we lag, we follow it as soon as the former leader is silent.
+    """
+    sender, address = _sender(request), (request.addr or request.leader or b"").decode("utf-8", "replace")
+    known = [server for _, configuration in s.configurations for server in voters(configuration)]
+    if not known:
+        return True
+    if sender:
+        return any(server.id in (sender, address) for server in known)  # protocol 2 uses addresses as IDs
+    return any(server.address == address for server in known)
+
+
+def _sender(request: RaftRequest) -> str:
+    return (request.id or b"").decode("utf-8", "replace")
+
+
+def _refuse(s: State, request: RaftRequest, now: float) -> str:
+    met_foreign(s, _sender(request), (request.addr or b"").decode("utf-8", "replace"), now)
+    if isinstance(request, AppendEntriesRequest) and request.claim is not None:
+        _weigh_claim(s, request, now)
+    return ANOTHER_LOG
+
+
+def met_foreign(s: State, server_id: str, address: str, now: float) -> None:
+    """Record that a server has the log of another cluster, and report it if that is news."""
+    if server_id not in foreign_servers(s, now):
+        s.event("raft_foreign_log", peer_id=server_id, address=address)
+    s.foreign.pop(server_id, None)
+    s.foreign[server_id] = now
+    if len(s.foreign) > FOREIGN_SERVERS_MAX:
+        del s.foreign[next(iter(s.foreign))]
+
+
+def foreign_servers(s: State, now: float) -> list[str]:
+    """Return the IDs of the servers that were recently found to have the log of another cluster."""
+    return [server_id for server_id, met_at in s.foreign.items() if now - met_at < FOREIGN_REMEMBERED_S]
+
+
+# -- giving way -------------------------------------------------------------------------------------------------
+def _weigh_claim(s: State, request: AppendEntriesRequest, now: float) -> None:
+    """Stop serving if we are the stray one of two clusters that share a gossip pool.
+
+    Client agents use any server of their pool, so keeping the logs apart is not enough: a stray founder would still
+    acknowledge their writes. A cluster of several voters that has a leader never gives way.
+    """
+    is_sole_voter = len(s.voting()) == 1 and is_voter(s.latest, s.me.id)
+    if s.is_stray or not (is_sole_voter or not s.leader_address) or not _is_outranked(s, request):
+        return
+    s.event("raft_stray", address=(request.addr or b"").decode("utf-8", "replace"))
+    s.outranked = True
+    if is_sole_voter:
+        s.yielded = s.standing_dirty = True
+        become_follower(s, now)
+
+
+def _is_outranked(s: State, request: AppendEntriesRequest) -> bool:
+    """Whether the sender's cluster is ahead in two of: more voters, an older log, a longer log.
+
+    No single one is safe. A lone production server may meet a new test cluster, a stray founder may have a wrong clock,
+    and it may have taken many writes.
+    """
+    assert request.claim is not None
+    has_more_voters = request.claim.voters > len(s.voting())
+    is_older = bool(request.log_id and s.log_id) and (request.log_id or b"") < s.log_id
+    is_longer = request.claim.last_index > s.log.last
+    return has_more_voters + is_older + is_longer >= 2
