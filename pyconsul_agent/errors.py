@@ -316,6 +316,10 @@ class StorageError(ConsulError):
     """Durable storage failed. Never retried: the process must stop."""
 
 
+class StorageDamaged(StorageError):
+    """The disk works, but what raft stored on it is corrupt or partly gone."""
+
+
 class NetError(ConsulError):
     """A network operation failed; `env` maps the operating system's errors to this family."""
 

@@ -7,10 +7,11 @@ or the one from before a restore that was never committed. A worker thread build
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from pyconsul_agent.env.base import Clock, Worker
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConsulError, DecodeError, StorageError
+from pyconsul_agent.errors import ConsulError, DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import Done, InitialState, InstallSnapshot, Ready
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
@@ -40,9 +41,20 @@ class Persister:
         self.restored = asyncio.Event()
         """Set once the state is that of the snapshot found at the start. No other state may be put in place before."""
 
-    async def load(self) -> InitialState:
-        """What is there at the start. Raises StorageError."""
-        initial = await self.storage.load()
+    async def load(self, has_peers: Callable[[], bool]) -> InitialState:
+        """Return what is stored. A damaged log is set aside if other servers can replace it. Raises StorageError."""
+        try:
+            initial = await self.storage.load()
+        except StorageDamaged as error:
+            if not has_peers():
+                raise
+            directory = await self.storage.set_aside()
+            self._log.error(
+                "the raft log is damaged: setting it aside and getting it again from the other servers",
+                error=str(error).partition(". ")[0],
+                directory=directory,
+            )
+            initial = await self.storage.load()
         self.stable_index = max(initial.last_index, initial.snapshot.index if initial.snapshot else 0)
         if initial.snapshot is None:
             self.restored.set()

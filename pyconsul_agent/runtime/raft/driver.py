@@ -14,6 +14,7 @@ in a lease from before its sleep.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
@@ -24,7 +25,7 @@ from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import RaftError
+from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import LEADING, Answer, Change, Event, Outgoing, Ready, Reply
@@ -53,6 +54,8 @@ from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 SHUT_DOWN = "raft is already shutdown"
+RESTART_AFTER_S = 10.0
+"""Damage that is met sooner was missed by the checks at the start, and another start would miss it too."""
 
 
 class RaftNode(RaftStatus):
@@ -93,6 +96,7 @@ class RaftNode(RaftStatus):
         self._policy = policy
         self._meter = meter = meter or Instruments().raft
         self._contact_due = 0.0
+        self._started_at = clock.monotonic()
         self._tasks = TaskOwner(log)
         self._peers = Peers(
             dialer=dialer,
@@ -126,15 +130,18 @@ class RaftNode(RaftStatus):
 
     # -- life -----------------------------------------------------------------------------------------------------
 
-    async def start(self) -> None:
+    async def start(self, has_peers: Callable[[], bool] = lambda: False) -> None:
         """Load what is on disk and take part; the newest snapshot is restored meanwhile. Raises StorageError.
 
         Until then this server votes, stores and acknowledges, but applies nothing and does not say that it leads.
+        `has_peers` says whether other servers are known, from which a damaged log can be replaced.
         """
+        self._has_peers = has_peers
         self._loop = asyncio.get_running_loop()
-        initial = await self._disk.load()
+        initial = await self._disk.load(has_peers)
         self._applier = Applier(self._machine, self._clock, self.kick)
-        self._raft = Raft(self._config, self._me, initial, self._storage.reader, self._random, self._clock.boottime())
+        now, log_id = self._clock.boottime(), self._new_log_id()
+        self._raft = Raft(self._config, self._me, initial, self._storage.reader, self._random, now, log_id)
         self._snapshotter = self._make_snapshotter()
         self.running = True
         for name, work in (
@@ -144,6 +151,10 @@ class RaftNode(RaftStatus):
             ("raft snapshots", self._snapshotter.run_periodically),
         ):
             self._tasks.start(self._essential(work), name)
+
+    def _new_log_id(self) -> bytes:
+        """Return the time in nanoseconds, then a hash of this server's ID: unique, and sorted by age."""
+        return max(self._clock.wall_ns(), 0).to_bytes(9, "big") + hashlib.sha256(self._me.id.encode()).digest()[:7]
 
     async def _apply_all(self, snapshot: SnapshotMeta | None) -> None:
         if snapshot is not None:
@@ -194,7 +205,12 @@ class RaftNode(RaftStatus):
             self._applier.fail(RaftError(SHUT_DOWN))
             self._watch.end()
             self._log.error("raft stopped", error=f"{type(error).__name__}: {error}")
-            self._fatal(error)
+            self._fatal(StartAgain(str(error)) if self._restart_helps(error) else error)
+
+    def _restart_helps(self, error: Exception) -> bool:
+        """Whether this is damage that appeared while running, which the next start will set aside."""
+        is_new = self._clock.monotonic() - self._started_at > RESTART_AFTER_S
+        return isinstance(error, StorageDamaged) and is_new and self._has_peers()
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
         """Serve an incoming raft connection (mode byte read, deadline lifted) until it ends; closes it."""
@@ -323,6 +339,10 @@ class RaftNode(RaftStatus):
         """Hand leadership to that server, or to the voter that is furthest."""
         self.check_running()
         await self._answered(self._raft.transfer(self._clock.boottime(), id))
+
+    def leader_unreachable(self, server_id: str) -> None:
+        """Report to this leader that its server port cannot be reached. An empty ID withdraws the report."""
+        self._raft.leader_unreachable(server_id)
 
     def leave(self) -> None:
         """This server is on its way out: others are to lead."""

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from pyconsul_agent.errors import StorageError
+from pyconsul_agent.errors import StorageDamaged, StorageError
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 
@@ -25,8 +25,16 @@ def storage_errors(what: str) -> Iterator[None]:
     """Whatever file or disk say becomes a StorageError that names what was tried."""
     try:
         yield
-    except (sqlite3.Error, OSError, OverflowError) as error:
-        raise StorageError(f"raft storage: {what}: {type(error).__name__}: {error}") from error
+    except (sqlite3.Error, OSError, OverflowError, UnicodeDecodeError) as error:
+        kind = StorageDamaged if _is_damage(error) else StorageError
+        raise kind(f"raft storage: {what}: {type(error).__name__}: {error}") from error
+
+
+def _is_damage(error: Exception) -> bool:
+    """Whether the file's content is at fault. A damaged schema gives a generic error, or one that is not UTF-8."""
+    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    is_content = primary_code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+    return is_content or isinstance(error, UnicodeDecodeError)
 
 
 def connect(path: str) -> sqlite3.Connection:
@@ -92,11 +100,19 @@ def _crc(index: int, term: int, kind: int, data: bytes | None, extensions: bytes
     return zlib.crc32(b"%b%c%b%c%b\x01%b" % parts)
 
 
+def is_intact(row: tuple[Any, ...]) -> bool:
+    """Whether a row of COLUMNS has the right checksum."""
+    try:
+        return bool(row[-1] == _crc(*row[:-1]))
+    except (struct.error, TypeError):  # a flipped bit can change the type of a column
+        return False
+
+
 def entry_of(row: tuple[Any, ...]) -> LogEntry:
-    """The entry of a row of COLUMNS. Raises StorageError when its checksum is wrong."""
-    index, term, kind, data, extensions, appended, crc = row
-    if crc != _crc(index, term, kind, data, extensions, appended):
-        raise StorageError(f"raft storage: log entry {index} is damaged")
+    """The entry of a row of COLUMNS. Raises StorageDamaged when its checksum is wrong."""
+    index, term, kind, data, extensions, appended, _ = row
+    if not is_intact(row):
+        raise StorageDamaged(f"raft storage: log entry {index} is damaged")
     return LogEntry(
         index=index, term=term, type=kind, data=data, extensions=extensions, appended_at=decode_time(appended)
     )

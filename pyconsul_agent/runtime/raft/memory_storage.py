@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from pyconsul_agent.env.base import Worker
-from pyconsul_agent.errors import StorageError
+from pyconsul_agent.errors import StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
 from pyconsul_agent.record import MutableRecord, Record, field, replace
-from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, SnapshotMeta
+from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 
 CHUNK_BYTES = 64 * 1024
@@ -31,6 +31,8 @@ class RaftDisk(MutableRecord):
     commits: int = 0
     fail_in: int | None = None
     """How many operations from now the medium fails; from then on every operation does, until `repair`."""
+    is_damaged: bool = False
+    """Whether the next `load` finds the content corrupt."""
 
     def repair(self) -> None:
         """A new disk with the old content."""
@@ -62,6 +64,18 @@ class SimRaftStorage:
     async def load(self) -> InitialState:
         """See RaftStorage."""
         return await self._blocking(self._load)
+
+    async def set_aside(self) -> str:
+        """See RaftStorage."""
+
+        def work() -> None:
+            disk = self._disk
+            disk.touch()
+            disk.hard_state = HardState(term=max(disk.hard_state.term, 1), log_state=LogState.LOST)
+            disk.log, disk.snapshots, disk.restored, disk.is_damaged = {}, {}, None, False
+
+        await self._blocking(work)
+        return "nowhere"
 
     async def commit(
         self,
@@ -161,6 +175,8 @@ class SimRaftStorage:
     def _load(self) -> InitialState:
         disk = self._disk
         disk.touch()
+        if disk.is_damaged:
+            raise StorageDamaged("raft storage: simulated damage")
         snapshot = max((meta for meta, _ in disk.snapshots.values()), key=lambda m: (m.term, m.index), default=None)
         unproven = self._is_unproven(snapshot)
         log = {i: entry for i, entry in disk.log.items() if not unproven or (snapshot and i > snapshot.index)}

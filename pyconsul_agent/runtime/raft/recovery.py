@@ -21,7 +21,7 @@ from pyconsul_agent.raft.types import InitialState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import StateMachine
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.structs.raft import Configuration, EntryType, Server, SnapshotMeta, Suffrage
+from pyconsul_agent.structs.raft import Configuration, EntryType, LogState, Server, SnapshotMeta, Suffrage
 
 PEERS_INFO = """\
 If this cluster has lost more servers than it can do without, stop all that are left, write the file peers.json beside
@@ -91,9 +91,11 @@ async def recover(
     Raises RaftError when there is nothing to recover, StorageError. Can be repeated after a crash.
     """
     state = await storage.load()
-    snapshot = state.snapshot
-    if snapshot is None and not state.last_index and not state.hard_state.term:
+    snapshot, hard = state.snapshot, state.hard_state
+    if snapshot is None and not state.last_index and (not hard.term or hard.log_state == LogState.LOST):
         raise RaftError("refused to recover cluster with no initial state, this is probably an operator error")
+    if hard.yielded or hard.log_state != LogState.COMPLETE:  # the operator has decided that this log counts
+        await storage.commit(hard_state=replace(hard, log_state=LogState.COMPLETE, yielded=False))
     if snapshot is not None and state.last_index <= snapshot.index:
         # Not a new snapshot: one that is unproven must stay so, with the log that it may be taken back for.
         if snapshot.recovered and state.last_index:  # a crash came between the two steps below

@@ -6,6 +6,7 @@ what has a name is whole. Reading checks size and checksum before the first byte
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import shutil
@@ -25,6 +26,9 @@ RETAIN = 2
 CHUNK_BYTES = 256 * 1024
 FREE_SPACE_SHARE = 2
 """A received snapshot may take 1/2 of the free disk."""
+
+_NOT_DAMAGE = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""Errors that say nothing about the files of a snapshot."""
 
 NANOSECONDS_PER_MILLISECOND = 1_000_000
 
@@ -106,6 +110,8 @@ class SnapshotFiles:
                 try:
                     return self._check(name)
                 except StorageError as error:
+                    if isinstance(error.__cause__, OSError) and error.__cause__.errno in _NOT_DAMAGE:
+                        raise
                     self._log.error("skipping an unreadable raft snapshot", id=name, error=str(error))
                     self.damaged[name] = int(name.split("-")[1])
         return None

@@ -128,6 +128,29 @@ class RaftStatus:
         return self._raft.recovering
 
     @property
+    def is_stray(self) -> bool:
+        """Whether this server has given way to another cluster, and must serve nothing from its own data."""
+        return self._raft.is_stray
+
+    @property
+    def log_state(self) -> int:
+        """Whether this server's log is known to hold everything that it has acknowledged: a LogState."""
+        return self._raft.log_state
+
+    @property
+    def write_pending_s(self) -> float:
+        """How long the current write to the log has taken so far; 0 if there is none."""
+        return self._raft.write_pending_s(self._clock.boottime())
+
+    def foreign_servers(self) -> list[str]:
+        """Return the IDs of the servers that were recently found to have the log of another cluster."""
+        return self._raft.foreign_servers(self._clock.boottime())
+
+    def is_replica(self, server_id: str) -> bool:
+        """Of a leader: whether that server follows it, and has a complete log that matches the leader's."""
+        return self._raft.is_replica(server_id, self._clock.boottime())
+
+    @property
     def dial_errors(self) -> Mapping[str, str]:
         """Why peers could not be dialed when it was last tried, by ID."""
         return self._peers.dial_errors

@@ -18,8 +18,10 @@ from typing import Protocol, TypeVar
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import DecodeError, StorageError
+from pyconsul_agent.errors import DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
+from pyconsul_agent.runtime.raft import set_aside
+from pyconsul_agent.runtime.raft.hard_state_rows import STANDING_TABLE, read_hard_state, write_hard_state
 from pyconsul_agent.runtime.raft.log_file import (
     COLUMNS,
     ROWS_PER_STATEMENT,
@@ -27,12 +29,13 @@ from pyconsul_agent.runtime.raft.log_file import (
     connect,
     entry_of,
     insert,
+    is_intact,
     storage_errors,
     transaction,
 )
 from pyconsul_agent.runtime.raft.log_mark import HighWater, Mark, reached
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, SnapshotSink, SnapshotSource, sync_directory
-from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, SnapshotMeta
+from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 
 T = TypeVar("T")
@@ -40,6 +43,7 @@ T = TypeVar("T")
 SCHEMA_VERSION = 1
 LOG_FILE = "log.sqlite"
 MARK_FILE = "reached"
+RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, MARK_FILE, "snapshots")
 LOGS_OF_CONSUL = ("raft.db", "wal")
 
 
@@ -51,7 +55,13 @@ class RaftStorage(Protocol):
         """Reads of what `commit` has stored."""
 
     async def load(self) -> InitialState:
-        """Open, check and tell what is there. Called once, first."""
+        """Open, check and tell what is there. Called first. Raises StorageDamaged if `set_aside` would help."""
+
+    async def set_aside(self) -> str:
+        """After a `load` that found damage: move log and snapshots away, and return where they are.
+
+        The next `load` finds an empty log in the state LOST.
+        """
 
     async def commit(
         self,
@@ -157,6 +167,18 @@ class SqliteRaftStorage:
         )
         return state
 
+    async def set_aside(self) -> str:
+        """See RaftStorage."""
+
+        def work() -> str:
+            with storage_errors(f"set aside {self._path}"):
+                # A term above 0 also keeps the server from founding a cluster.
+                term = max(self._mark.reached.term if self._mark else 0, 1)
+                return os.path.join(self._directory, set_aside.begin(self._directory, term).directory)
+
+        async with self._order:
+            return await self._blocking(work)
+
     async def commit(
         self,
         *,
@@ -189,8 +211,7 @@ class SqliteRaftStorage:
                     mark.fall(restored.index - 1)
             with storage_errors(self._commit), transaction(writer):
                 if hard_state is not None:
-                    row = (hard_state.term, hard_state.vote_term, hard_state.voted_for)
-                    writer.execute("INSERT OR REPLACE INTO hard_state VALUES (1, ?, ?, ?)", row)
+                    write_hard_state(writer, hard_state)
                 if restored is not None:
                     writer.execute("INSERT OR REPLACE INTO restored VALUES (1, ?, ?)", (restored.index, restored.id))
                     writer.execute("DELETE FROM log WHERE idx >= ?", (restored.index,))
@@ -294,6 +315,8 @@ class SqliteRaftStorage:
             if not os.path.isdir(self._directory):
                 os.makedirs(self._directory, mode=0o700, exist_ok=True)
                 sync_directory(os.path.dirname(os.path.abspath(self._directory)))
+            if (move := set_aside.unfinished(self._directory)) is not None:
+                set_aside.move_files(self._directory, move, RAFT_FILES)
             fresh = not os.path.exists(self._path)
             if fresh:
                 self._refuse_log_of_consul()
@@ -306,8 +329,14 @@ class SqliteRaftStorage:
                 raise
             try:
                 self._prepare(writer)
+                if move is not None:
+                    with transaction(writer):
+                        write_hard_state(writer, HardState(term=move.term, log_state=LogState.LOST))
+                    sync_directory(self._directory)
+                    set_aside.finish(self._directory)
                 self._snapshots.prepare()
                 snapshot = self._snapshots.newest()
+                self._check_entries(writer, snapshot)
                 state = self._state(writer, snapshot)
                 mark.rise(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
             except BaseException:
@@ -325,17 +354,30 @@ class SqliteRaftStorage:
             raise StorageError(f"raft storage: {self._path} has format {version}, this program knows {SCHEMA_VERSION}")
         problems = [row[0] for row in writer.execute("PRAGMA quick_check(3)")]
         if problems != ["ok"]:
-            raise StorageError(f"raft storage: {self._path} is damaged: {'; '.join(map(str, problems))}")
+            raise StorageDamaged(f"raft storage: {self._path} is damaged: {'; '.join(map(str, problems))}")
         if version == 0:
             with transaction(writer):
                 for statement in _SCHEMA.split(";"):
                     writer.execute(statement)
                 writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         writer.execute(_RESTORED)
+        writer.execute(STANDING_TABLE)
+
+    def _check_entries(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
+        """Verify every checksum now, rather than stop when the entry is read. Drop what a snapshot makes needless."""
+        rows = writer.execute(f"SELECT {COLUMNS} FROM log")  # noqa: S608 -- a constant
+        last_damaged = max((row[0] for row in rows if not is_intact(row)), default=None)
+        if last_damaged is None:
+            return
+        may_be_reverted = writer.execute("SELECT idx FROM restored").fetchone() is not None
+        if snapshot is None or last_damaged > snapshot.index or may_be_reverted:
+            raise StorageDamaged(f"raft storage: log entry {last_damaged} is damaged")
+        self._log.warn("dropping damaged raft entries that a snapshot covers", last_index=last_damaged)
+        with transaction(writer):
+            writer.execute("DELETE FROM log WHERE idx <= ?", (last_damaged,))
 
     def _state(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> InitialState:
-        row = writer.execute("SELECT term, vote_term, voted_for FROM hard_state").fetchone()
-        hard_state = HardState(*row) if row else HardState()
+        hard_state = read_hard_state(writer)
         self._refuse_amnesia(writer)
         if self._mark is not None:
             (end,) = writer.execute("SELECT max(idx) FROM log").fetchone()
@@ -350,9 +392,9 @@ class SqliteRaftStorage:
         if not count:
             return InitialState(hard_state=hard_state, snapshot=snapshot, unproven=unproven)
         if last - first + 1 != count:
-            raise StorageError(f"raft storage: {self._path} lacks entries between {first} and {last}")
+            raise StorageDamaged(f"raft storage: {self._path} lacks entries between {first} and {last}")
         if first > (snapshot.index if snapshot else 0) + 1:
-            raise StorageError(f"raft storage: no readable snapshot covers the entries before {first}")
+            raise StorageDamaged(f"raft storage: no readable snapshot covers the entries before {first}")
         # Its term is what votes go by, so it is not believed without its sum.
         last_entry = entry_of(writer.execute(f"SELECT {COLUMNS} FROM log WHERE idx = ?", (last,)).fetchone())  # noqa: S608
         marks = ",".join("?" * len(_CONFIGURATION_TYPES))
@@ -401,10 +443,10 @@ class SqliteRaftStorage:
         row = writer.execute("SELECT snapshot FROM restored").fetchone()
         for name, index in self._snapshots.damaged.items():
             if (last or 0) < index or (row is not None and row[0] == name):
-                raise StorageError(
+                raise StorageDamaged(
                     f"raft storage: snapshot {name} is damaged and the log does not cover it: this server has lost "
-                    f"what it had acknowledged. Remove it from raft by another server, then {self._directory} to let "
-                    "it join as a new one; or, if it is the only one, the snapshot to go on with what is left"
+                    "what it had acknowledged. If it is the only server, restore a backup, or remove that snapshot "
+                    f"from {self._directory} to continue with what is left"
                 )
 
     def _refuse_loss(self, mark: Mark, last: int, hard_state: HardState, snapshot: SnapshotMeta | None) -> None:
@@ -417,10 +459,10 @@ class SqliteRaftStorage:
             self._log.warn("raft mark cannot be read, a loss would not be noticed", file=MARK_FILE)
         here = _reached(max(last, snapshot.index if snapshot else 0), hard_state)
         if not here.covers(mark.reached):
-            raise StorageError(
+            raise StorageDamaged(
                 f"raft storage: {self._path} has come to {here}, but had been at {mark.reached}: this server has lost "
-                f"what it had acknowledged. Remove it from raft by another server, then {self._directory} to let it "
-                f"join as a new one; or, if it is the only one, {MARK_FILE} in it to go on with what is left"
+                f"what it had acknowledged. If it is the only server, restore a backup, or remove {MARK_FILE} from "
+                f"{self._directory} to continue with what is left"
             )
 
     def _drop_superseded(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
@@ -447,4 +489,4 @@ def _configuration(entry: LogEntry) -> Configuration:
             return decode_configuration(entry.data or b"")
         return decode_peers(entry.data or b"")
     except DecodeError as error:
-        raise StorageError(f"raft storage: configuration entry {entry.index}: {error}") from error
+        raise StorageDamaged(f"raft storage: configuration entry {entry.index}: {error}") from error

@@ -75,14 +75,14 @@ class JournalLifecycle:
         """How far back the journal is complete; None without one."""
         return None if self.journal is None else self.journal.reach_s
 
-    async def start_raft(self) -> None:
-        """Raises StorageError, of raft alone."""
+    async def start_raft(self, has_peers: Callable[[], bool]) -> None:
+        """Raises StorageError, of raft alone. `has_peers` as in `RaftNode.start`."""
         if (journal := self.journal) is None:
             await self._erase()
-            await self._raft.start()
+            await self._raft.start(has_peers)
             return
         await journal.load()
-        await self._raft.start()
+        await self._raft.start(has_peers)
         self._raft.on_jump(lambda index, at_start: self._jumped(journal, index, at_start))
         self._raft.on_empty(lambda entry: self._applied_empty(journal, entry))
         journal.start(self._raft.last_index)

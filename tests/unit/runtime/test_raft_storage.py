@@ -341,15 +341,17 @@ def test_snapshot_directory_written_by_consul_is_read_by_its_crc64(tmp_path):
 def test_flipped_bit_of_an_entry_is_noticed(tmp_path):
     async def scenario():
         await filled(tmp_path)
+        storage = sqlite_storage(tmp_path)()
+        await storage.load()
         connection = sqlite3.connect(tmp_path / "raft" / "log.sqlite")
         connection.execute("UPDATE log SET data = x'79' WHERE idx = 30")
         connection.commit()
         connection.close()
-        storage = sqlite_storage(tmp_path)()
-        await storage.load()
         with pytest.raises(StorageError, match="entry 30 is damaged"):
             storage.reader.entries(20, 40, 1000)
         await storage.close()
+        with pytest.raises(StorageError, match="entry 30 is damaged"):
+            await sqlite_storage(tmp_path)().load()
 
     run(scenario())
 

@@ -1,0 +1,46 @@
+"""A server's term, vote and standing as rows of the log's SQLite file.
+
+The standing has a table of its own, which earlier releases ignore, so that they still open the file after a rollback.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import zlib
+
+from pyconsul_agent.errors import StorageDamaged
+from pyconsul_agent.raft.types import HardState
+from pyconsul_agent.record import replace
+
+STANDING_TABLE = """
+CREATE TABLE IF NOT EXISTS standing (
+    one INTEGER PRIMARY KEY CHECK (one = 1), log_id BLOB NOT NULL, log_state INTEGER NOT NULL, yielded INTEGER NOT NULL,
+    crc INTEGER NOT NULL
+)
+"""
+
+
+def write_hard_state(writer: sqlite3.Connection, state: HardState) -> None:
+    """Replace both rows, within the caller's transaction."""
+    vote = (state.term, state.vote_term, state.voted_for)
+    standing = (state.log_id, int(state.log_state), int(state.yielded))
+    writer.execute("INSERT OR REPLACE INTO hard_state VALUES (1, ?, ?, ?)", vote)
+    writer.execute("INSERT OR REPLACE INTO standing VALUES (1, ?, ?, ?, ?)", (*standing, _crc(*standing)))
+
+
+def read_hard_state(connection: sqlite3.Connection) -> HardState:
+    """Return what is stored, or the state of a new server. Raises StorageDamaged."""
+    vote = connection.execute("SELECT term, vote_term, voted_for FROM hard_state").fetchone()
+    state = HardState(*vote) if vote else HardState()
+    standing = connection.execute("SELECT log_id, log_state, yielded, crc FROM standing").fetchone()
+    if standing is None:
+        return state
+    log_id, log_state, yielded, crc = standing
+    if crc != _crc(log_id, log_state, yielded):
+        raise StorageDamaged("raft storage: the identity of the log is damaged")
+    return replace(state, log_id=log_id, log_state=log_state, yielded=bool(yielded))
+
+
+def _crc(log_id: object, log_state: object, yielded: object) -> int:
+    """Take any values, since a damaged row may have other types."""
+    return zlib.crc32(f"{log_id!r} {log_state!r} {yielded!r}".encode())

@@ -1,0 +1,85 @@
+"""Moves damaged raft files out of the way, so that their server can get the log again from its peers.
+
+Nothing is deleted. The steps are ordered so that no crash leaves a server that takes a part of its log for all of it:
+
+1. A marker file is made durable. It names the target directory and the last term that the server is known to have had.
+2. The log and the snapshots move into that directory.
+3. The storage creates an empty log that records the loss, and then removes the marker.
+
+Every start that finds the marker continues with step 2. All functions block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import os
+
+from pyconsul_agent.env.durable import fsync
+from pyconsul_agent.errors import StorageError
+from pyconsul_agent.record import Record
+from pyconsul_agent.runtime.raft.snapshot_files import sync_directory
+
+MARKER_FILE = "setting-aside"
+DIRECTORY_PREFIX = "damaged-"
+DIRECTORIES_MAX = 3
+"""A disk that has damaged so many logs needs an operator, and the copies must not fill it."""
+
+
+class Move(Record):
+    """What the marker says."""
+
+    directory: str
+    term: int
+
+
+def begin(raft_directory: str, term: int) -> Move:
+    """Choose the target directory and write the marker. Raises StorageError if there are too many already."""
+    names = (f"{DIRECTORY_PREFIX}{number}" for number in range(1, DIRECTORIES_MAX + 1))
+    free = next((name for name in names if not os.path.exists(os.path.join(raft_directory, name))), None)
+    if free is None:
+        raise StorageError(
+            f"raft storage: the log is damaged again, after {DIRECTORIES_MAX} were set aside: check the disk, then "
+            f"remove {os.path.join(raft_directory, DIRECTORY_PREFIX)}* and restart the agent"
+        )
+    marker = os.path.join(raft_directory, MARKER_FILE)
+    with open(f"{marker}.tmp", "w") as file:
+        file.write(f"{free} {term}\n")
+        file.flush()
+        fsync(file.fileno())
+    os.rename(f"{marker}.tmp", marker)
+    sync_directory(raft_directory)
+    return Move(free, term)
+
+
+def unfinished(raft_directory: str) -> Move | None:
+    """Return the move that the marker describes, or None without a marker."""
+    marker = os.path.join(raft_directory, MARKER_FILE)
+    if not os.path.exists(marker):
+        return None
+    with open(marker, errors="replace") as file:
+        directory, _, term = file.read().strip().partition(" ")
+    if not (directory.removeprefix(DIRECTORY_PREFIX).isdecimal() and term.isdecimal()):
+        raise StorageError(f"raft storage: {marker} is unreadable: move {raft_directory} away and restart the agent")
+    return Move(directory, int(term))
+
+
+def move_files(raft_directory: str, move: Move, names: tuple[str, ...]) -> None:
+    """Move these files and directories. After a crash in step 3, those of the new log are dropped instead."""
+    target = os.path.join(raft_directory, move.directory)
+    moved_all = os.path.join(target, "complete")
+    os.makedirs(target, mode=0o700, exist_ok=True)
+    for name in names:
+        path = os.path.join(raft_directory, name)
+        if os.path.exists(path) and not os.path.exists(moved_all):
+            os.rename(path, os.path.join(target, name))
+        elif os.path.isfile(path):
+            os.remove(path)
+    sync_directory(target)
+    sync_directory(raft_directory)
+    os.close(os.open(moved_all, os.O_CREAT | os.O_WRONLY, 0o600))
+    sync_directory(target)
+
+
+def finish(raft_directory: str) -> None:
+    """Remove the marker."""
+    os.remove(os.path.join(raft_directory, MARKER_FILE))
+    sync_directory(raft_directory)
