@@ -36,13 +36,15 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
-from pyconsul_agent.structs.raft import Suffrage
+from pyconsul_agent.structs.raft import Configuration, Suffrage
 from pyconsul_agent.wire.netrpc import without_wrapping
 
 STATE_INTERVAL_S = 2.0
 DEADLINE = "context deadline exceeded"
 """What Go says of a call that took too long."""
 REMOVAL_INTERVAL_S = 10.0
+FOREIGN_LOG = "it has the log of another cluster"
+VOTERS_MIN = 3
 
 
 class LeaderLog(Protocol):
@@ -52,6 +54,12 @@ class LeaderLog(Protocol):
     def last_term(self) -> int: ...
     @property
     def last_index(self) -> int: ...
+
+    def foreign_servers(self) -> Sequence[str]:
+        """Return the IDs of the servers that have the log of another cluster."""
+
+    def is_replica(self, server_id: str) -> bool:
+        """Whether that server follows the leader, and has a complete log that matches the leader's."""
 
 
 class Autopilot:
@@ -72,8 +80,13 @@ class Autopilot:
         force_leave: Callable[[str], Awaitable[None]],
         config: Callable[[], AutopilotConfig],
         has_sessions: Callable[[str], bool] = lambda node: False,
+        keeps_voters: bool = False,
     ) -> None:
-        """`has_sessions` says whether a node has sessions that outlive its failure (`session_ttl`)."""
+        """`has_sessions` says whether a node has sessions that outlive its failure (`session_ttl`).
+
+        With `keeps_voters`, a dead voter is removed only if that makes the quorum smaller (`worth_removing`).
+        """
+        self._keeps_voters = keeps_voters
         self._raft = raft
         self._membership = membership
         self._pool = pool
@@ -141,6 +154,9 @@ class Autopilot:
             return self._own_stats()
         if info.status not in (MemberStatus.ALIVE, MemberStatus.LEAVING):
             return None
+        if info.id in self._raft.foreign_servers():
+            self._errors[info.id] = FOREIGN_LOG  # its numbers may look right, but they count other entries
+            return None
         try:
             async with timeout(STATE_INTERVAL_S):
                 server = ServerAddress(info.name, info.address, info.port, info.datacenter)
@@ -166,6 +182,8 @@ class Autopilot:
         for server_id in promotable(self._server_states.values(), self._config(), now, self._running_since):
             if server_id not in answered or await self._stats(answered[server_id]) is None:
                 continue
+            if not self._raft.is_replica(server_id):
+                continue
             server = self._server_states[server_id]
             self._log.info("Promoting server", id=server_id, address=server.address, name=server.name)
             await self._membership.add_voter(server_id, server.address)
@@ -187,12 +205,12 @@ class Autopilot:
     async def _remove_dead(self) -> None:
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
-        if removable(configuration, known, self._config()) != Removals():
+        if self._removable(configuration, known) != Removals():
             if not await self._quorum_answers():
                 return
             configuration, _ = self._membership.configuration()
             known = servers_by_id(self._members(), self._datacenter)
-        dead = removable(configuration, known, self._config())
+        dead = self._removable(configuration, known)
         peers = {server.id for server in configuration.servers or ()}
         ids = {info.name: server_id for server_id, info in known.items()}
         for name in dead.failed_names:
@@ -205,6 +223,10 @@ class Autopilot:
             for server_id, info in known.items():
                 if server_id not in peers and self._has_failed(server_id) and not self._has_sessions(info.name):
                     await self._remove_failed(info.name, server_id)
+
+    def _removable(self, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
+        dead = removable(configuration, known, self._config())
+        return worth_removing(dead, configuration, known) if self._keeps_voters else dead
 
     async def _remove_failed(self, name: str, server_id: str) -> None:
         """Make a server `left`, which takes it out of raft and catalog; one with lasting sessions only out of raft.
@@ -222,6 +244,25 @@ class Autopilot:
         """By what gossip says now: a server may return while another one is being removed."""
         info = servers_by_id(self._members(), self._datacenter).get(server_id)
         return info is not None and info.status is MemberStatus.FAILED
+
+
+def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
+    """Return `dead` without the voters whose removal would not make the quorum smaller.
+
+    Three voters and two both need two. If a dead third one keeps its vote, it can return with its data and form a
+    quorum with either of the others. So voters are removed only down to an odd number, and never below three.
+    """
+    voters = {server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER}
+    ids = {info.name: server_id for server_id, info in known.items()}
+    dead_voters = [each for each in (*dead.stale_ids, *(ids[name] for name in dead.failed_names)) if each in voters]
+    remaining = max(len(voters) - len(dead_voters), VOTERS_MIN)
+    if remaining % 2 == 0:
+        remaining += 1
+    kept = dead_voters[max(len(voters) - remaining, 0) :]
+    return Removals(
+        stale_ids=tuple(server_id for server_id in dead.stale_ids if server_id not in kept),
+        failed_names=tuple(name for name in dead.failed_names if ids[name] not in kept),
+    )
 
 
 def autopilot_config(store: Store) -> AutopilotConfig:

@@ -35,7 +35,7 @@ from pyconsul_agent.wire import msgpack
 EXTERNAL_CHECKS_LOOK_S = 10.0
 
 
-def make_autopilot(core: Core) -> Autopilot:
+def make_autopilot(core: Core, *, is_enrolled: bool) -> Autopilot:
     """It judges the servers whenever this one leads."""
     raft = core.raft
     return Autopilot(
@@ -51,6 +51,7 @@ def make_autopilot(core: Core) -> Autopilot:
         force_leave=core.lan.force_leave,
         config=lambda: autopilot_config(core.store),
         has_sessions=lambda node: bool(lasting_sessions(core.store, node)),
+        keeps_voters=is_enrolled,
     )
 
 
@@ -82,6 +83,7 @@ def make_leader_loop(
             lambda: store, raft, raft, autopilot, log,
             datacenter=config.datacenter, own_name=config.node_name, members=core.lan.members, now=now, measure=meter,
             is_refused=enrolling.refuses if enrolling else lambda member: False,
+            keeps_voters=enrolling is not None,
         ),
         log,
         members=core.lan.members,

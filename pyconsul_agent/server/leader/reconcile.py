@@ -57,8 +57,13 @@ class Reconciler:
         now: Callable[[], float] = lambda: 0.0,
         measure: Measure = unmeasured,
         is_refused: Callable[[Member], bool] = lambda member: False,
+        keeps_voters: bool = False,
     ) -> None:
-        """`is_refused` tells the members that enrollment does not take in."""
+        """`is_refused` tells the members that enrollment does not take in.
+
+        With `keeps_voters`, a failed server stays in raft when gossip forgets it; autopilot decides about its vote.
+        """
+        self._keeps_voters = keeps_voters
         self._is_refused = is_refused
         self._now = now
         self._measure = measure
@@ -283,7 +288,7 @@ class Reconciler:
             return
         server = parse_server(member)
         self._release(member)
-        if server is not None:
+        if server is not None and not (self._keeps_voters and member.status is MemberStatus.FAILED):
             await self._remove_server(server)
         if self._store().tables.nodes.get(fold(member.name)) is not None:
             await self._gone(member.name, kind)
