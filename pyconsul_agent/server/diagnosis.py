@@ -16,7 +16,7 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_by_id
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
-from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
+from pyconsul_agent.structs.raft import Configuration, LogState, Server, Suffrage
 
 REPORT_INTERVAL_S = 10.0
 
@@ -39,6 +39,8 @@ class DiagnosisInputs(Record, kw_only=True):
     """Names of servers met before, by raft ID: gossip may know nothing yet of those that are waited for."""
     recovering: bool = False
     """Whether an election needs every server of the configuration, as after `peers.json`."""
+    is_stray: bool = False
+    has_lost_log: bool = False
 
 
 def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> DiagnosisInputs:
@@ -57,6 +59,8 @@ def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Diagnosi
         dial_errors=raft.dial_errors,
         remembered=remembered,
         recovering=raft.recovering,
+        is_stray=raft.is_stray,
+        has_lost_log=raft.log_state == LogState.LOST,
     )
 
 
@@ -103,6 +107,8 @@ def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> D
 
 
 def _refusal(refusal: Refusal) -> str:
+    if refusal.is_weak:
+        return "it has lost its log or is new, so a server that has the data must vote too"
     if refusal.term > refusal.asked_in_term:
         return f"refused: it is in term {refusal.term}, we asked in term {refusal.asked_in_term}"
     return (
@@ -112,6 +118,10 @@ def _refusal(refusal: Refusal) -> str:
 
 
 def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
+    if facts.is_stray:
+        return "this server has the log of another cluster than the one that it has joined"
+    if facts.has_lost_log:
+        return "this server has set a damaged log aside, and waits for the other servers to elect a leader"
     if not (facts.configuration.servers or ()):
         return _not_bootstrapped(facts)
     if facts.recovering and (awaited := _awaited_survivors(facts, rows)):

@@ -35,6 +35,7 @@ from pyconsul_agent.server.departure import Departure
 from pyconsul_agent.server.diagnosis import LeaderWatch, facts_of
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
+from pyconsul_agent.server.fitness import LeaderPortWatch, StateWatch
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerMeasures
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
@@ -89,7 +90,8 @@ class ServerNode(ServerDelegate):
         self._tasks = TaskOwner(log)
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
-        timers, autopilot = SessionTimers(), make_autopilot(core)
+        self._state_watch = state_watch = StateWatch(core, lambda: self._rpc.cut_callers())
+        timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
         self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.crossed)
 
@@ -115,8 +117,9 @@ class ServerNode(ServerDelegate):
             guard=access.guard, strip_local_token=access.strip_local_token, admit_large=access.admit_large,
             off={} if config.acl else {"ACL": ACLS_OFF},
             datacenter=config.datacenter, primary_datacenter=config.primary_datacenter,
-            is_leaving=lambda: self._leaving, settled=lambda: core.raft.settled, version=core.store.version,
-            caught_up=lambda: core.raft.has_caught_up, replies=core.pool.equal_replies,
+            is_leaving=lambda: self._leaving or core.raft.is_stray,
+            settled=lambda: core.raft.settled, version=core.store.version,
+            caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(), replies=core.pool.equal_replies,
             is_transferring=lambda: core.raft.is_transferring,
         )  # fmt: skip
         self._bootstrapper = Bootstrapper(
@@ -172,7 +175,8 @@ class ServerNode(ServerDelegate):
         config, env, log = core.config, core.env, core.log
         streaming = Streaming(
             core.dialer, env.clock, log.named("grpc"), core.store, core.directory, self.tokens,
-            datacenter=config.datacenter, settled=lambda: core.raft.settled, call=self._service.call,
+            datacenter=config.datacenter, call=self._service.call,
+            settled=lambda: core.raft.settled and self._state_watch.is_usable(),
             leader_address=lambda: core.raft.leader_address,
         )  # fmt: skip
         certificates = None
@@ -222,7 +226,7 @@ class ServerNode(ServerDelegate):
         The newest snapshot is restored afterwards: until then reads are refused, or wait for a leader.
         """
         await self._search.load()
-        await self._core.history.start_raft()
+        await self._core.history.start_raft(self._knows_other_servers)
         await self._rpc.start(self._config.bind, self._config.rpc_port)
         if self._wan is not None:
             await self._wan.start()
@@ -231,6 +235,8 @@ class ServerNode(ServerDelegate):
         await self._search.start()
         self._tasks.start(self._leader_watch.run(), "leader watch")
         self._tasks.start(self._core.evidence.run(), "evidence of health")
+        self._tasks.start(self._state_watch.run(), "state watch")
+        self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")
         # A leader has duties toward the pool: they begin now, also those of one elected before there was a pool.
         self._raft.on_leadership(self._leader.leadership)
         if self._raft.is_leader:
@@ -274,6 +280,9 @@ class ServerNode(ServerDelegate):
         await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._has_left)
 
     # --- callbacks --------------------------------------------------------------------------------------------
+
+    def _knows_other_servers(self) -> bool:
+        return any(server_id != self._config.node_id for server_id in self._search.names())
 
     def _has_left(self) -> None:
         self._leaving = True

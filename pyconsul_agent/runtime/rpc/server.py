@@ -73,6 +73,8 @@ class RPCServer:
         given = ((FirstByte.RAFT, raft_accept), (FirstByte.SNAPSHOT, snapshot), (FirstByte.GRPC, grpc))
         self._handlers.update({byte: handler for byte, handler in given if handler is not None})
         self._tasks = TaskOwner(log)
+        self._callers: set[asyncio.StreamWriter] = set()
+        """The connections that carry calls or subscriptions."""
         self._listener: Listener | None = None
         self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
@@ -106,6 +108,11 @@ class RPCServer:
         """Take so many connections of one address from now on (reload); 0 is no limit."""
         self._connections.each_max = count
 
+    def cut_callers(self) -> None:
+        """End the connections that carry calls or subscriptions. Those of raft stay."""
+        for writer in list(self._callers):
+            writer.transport.abort()
+
     def _protocol(self) -> asyncio.BaseProtocol:
         return stream_protocol(self._on_connection, DirectReader(limit=STREAM_BUFFER_BYTES), PortProtocol)
 
@@ -133,6 +140,8 @@ class RPCServer:
             accepted = await self._acceptor.begin(reader, writer, text, self._limits.handshake_timeout_s)
             if accepted is not None:
                 writer = accepted.writer
+                if accepted.protocol != FirstByte.RAFT:
+                    self._callers.add(writer)
                 await self._speak(accepted, peer)
         except TimeoutError:
             self._log.debug("no complete message in time", peer=text)
@@ -142,6 +151,8 @@ class RPCServer:
             self._log.error("malformed RPC message", peer=text, error=str(error))
         except Exception as error:
             self._log.error("RPC connection failed", peer=text, error=f"{type(error).__name__}: {error}")
+        finally:
+            self._callers.discard(writer)
         await close_writer(writer)
 
     async def _speak(self, accepted: Accepted, peer: Address) -> None:

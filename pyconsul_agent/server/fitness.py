@@ -1,0 +1,103 @@
+"""Keeps callers away from a server that cannot serve them, and tells a leader that nobody can connect to it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.structs.methods import STATUS_PING, Empty
+
+CHECK_INTERVAL_S = 1.0
+DISK_STALLED_S = 5.0
+"""After one write has taken this long, a follower leaves stale reads to the leader."""
+PING_TIMEOUT_S = 1.5
+UNREACHABLE_S, UNREACHABLE_S_MAX = 3.0, 600.0
+"""How long a leader must be unreachable before it is told. The time doubles with each leader that is unreachable in
+turn: the fault is then probably here, and leadership must not go round in circles."""
+
+
+class StateWatch:
+    """Notices when this server's state has stopped following the cluster, or belongs to another one.
+
+    `cut_callers` ends the connections of other agents, whose blocked reads and subscriptions would never be woken here.
+    They then turn to another server.
+    """
+
+    def __init__(self, core: Core, cut_callers: Callable[[], None]) -> None:
+        self._raft = core.raft
+        self._log = core.log
+        self._cut_callers = cut_callers
+        self._is_stalled = False
+
+    def is_usable(self) -> bool:
+        """Whether stale reads may use this server's state. Without a leader, an old state is better than none."""
+        return not (self._is_stalled or self._raft.is_stray)
+
+    async def run(self) -> None:
+        """Check the state until cancelled."""
+        raft, was_usable = self._raft, True
+        while True:
+            await sleep(CHECK_INTERVAL_S)
+            is_stalled = raft.write_pending_s > DISK_STALLED_S and bool(raft.leader_address) and not raft.is_leader
+            if is_stalled and not self._is_stalled:
+                self._log.warn("this server's disk is stalled; the leader serves its stale reads until it recovers")
+            self._is_stalled = is_stalled
+            if was_usable and not self.is_usable():
+                self._cut_callers()
+            was_usable = self.is_usable()
+
+
+class LeaderPortWatch:
+    """Checks that this follower can forward calls to the leader, and reports through raft if it cannot."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    async def run(self) -> None:
+        """Ping the leader until cancelled."""
+        raft, now = self._core.raft, self._core.env.clock.monotonic
+        watched, reached_at, reported = "", 0.0, ""
+        unreachable_leaders = 0
+        while True:
+            await sleep(CHECK_INTERVAL_S)
+            leader_id, leader = raft.leader_id, self._leader()
+            if leader_id != watched:
+                unreachable_leaders += bool(reported)
+                watched, reached_at, reported = leader_id, now(), ""
+            if leader is None:
+                reached_at, reported = now(), ""
+            elif await self._is_reachable(leader):
+                reached_at, reported, unreachable_leaders = now(), "", 0
+            elif now() - reached_at >= backoff_s(unreachable_leaders, UNREACHABLE_S, UNREACHABLE_S_MAX):
+                reported = leader_id
+            raft.leader_unreachable(reported)
+
+    def _leader(self) -> ServerAddress | None:
+        """Return the leader if it is another pyconsul server. A Consul server would ignore the report."""
+        raft, directory = self._core.raft, self._core.directory
+        info = directory.by_id(raft.leader_id)
+        return directory.server_at(raft.leader_address) if info is not None and info.is_ours else None
+
+    async def _is_reachable(self, leader: ServerAddress) -> bool:
+        """Ping on the connection that forwards calls. That one may just be congested, so try a new one too."""
+        core = self._core
+        if await self._responds(core.pool, leader):
+            return True
+        fresh = RPCPool(core.dialer, core.env.clock, core.log.named("pool"))
+        try:
+            return await self._responds(fresh, leader)
+        finally:
+            await fresh.close()
+
+    async def _responds(self, pool: RPCPool, leader: ServerAddress) -> bool:
+        try:
+            async with timeout(PING_TIMEOUT_S):
+                await pool.call(leader, STATUS_PING, Empty())
+        except (ConsulError, TimeoutError) as error:
+            self._core.log.debug("the leader does not respond to a ping", server=leader.name, error=str(error))
+            return False
+        return True
