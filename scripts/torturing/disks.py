@@ -1,8 +1,9 @@
 """Full and damaged disks, and what an operator does about a server that its disk has ended.
 
 A server of ours that cannot store stops; with room again it starts as if it had been killed. One whose files are
-damaged either starts with everything that it had promised, or says in a line that it cannot and stays down. Then it is
-removed from raft, wiped and started: it joins as a new server. To start with less than it had is what is looked for.
+damaged either starts with everything that it had promised, or says that it sets its log aside and recovers from its
+peers. One that stays down with a reason is removed from raft, wiped and started as a new server. The fault that is
+looked for is a server that silently starts with less than it had.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -22,6 +24,7 @@ END_S = 20.0
 """How long a server on a full disk may go on: what is left in its write-ahead log has room."""
 OPEN_S = 60.0
 OPENED = re.compile(r"raft storage opened.*")
+SET_ASIDE = "the raft log is damaged: setting it aside"
 REMOVE_S = 120.0
 
 
@@ -33,6 +36,7 @@ class Disks:
         self._suspect: set[str] = set()
         """Damage may lie where it is read only later."""
         self.replaced = 0
+        self.rebuilt = 0
 
     @property
     def small(self) -> Server:
@@ -68,6 +72,11 @@ class Disks:
         opened = await self._opened(server)
         if opened is None:
             return await self.ended(server) if not server.runs else [f"{server.name} neither opens its log nor ends"]
+        if SET_ASIDE in server.log_since_start():
+            self.rebuilt += 1
+            for directory in raft.glob("damaged-*"):  # as the finding asks the operator to
+                shutil.rmtree(directory)
+            return [] if server.name in self._suspect else [f"{server.name} sets aside a log that nobody has damaged"]
         if what and before is not None and (opened.last_index < before.last_index or opened.term < before.term):
             return [f"I7 {server.name} starts with {opened} but had {before}: {what}"]
         return []

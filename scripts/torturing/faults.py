@@ -7,6 +7,7 @@ the machine makes of it is not.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections import Counter
@@ -23,10 +24,10 @@ from scripts.torturing.server import Server
 
 DECK = (
     "kill", "kill", "kill", "pause", "pause", "isolate", "isolate", "deaf", "mute", "pair", "slow", "slow", "slow_all",
-    "disk_full", "damage", "damage", "clock", "kill_two", "kill_all",
+    "disk_full", "disk_hang", "disk_hang", "damage", "damage", "clock", "kill_two", "kill_all",
 )  # fmt: skip
-MINE_ONLY = ("disk_full", "damage", "clock")
-"""Not done to a real Consul: a full disk, a BoltDB with flipped bits and its clock are its own affair."""
+MINE_ONLY = ("disk_full", "disk_hang", "damage", "clock")
+"""Not done to a real Consul: a full or hung disk, a BoltDB with flipped bits and its clock are its own affair."""
 LASTS_S = (0.5, 11.0)
 GAP_S = (1.5, 5.0)
 LONG_GAP_S = 16.0
@@ -35,6 +36,8 @@ CLOCK_JUMPS_S = (-86_400.0, -3_600.0, -30.0, 30.0, 3_600.0, 86_400.0)
 RECOVER_S = 240.0
 """Until all have caught up after a fault: safety is what is judged here, how fast it goes is measured elsewhere."""
 FIRST_WRITE_S = 120.0
+HANDOVER_S = 60.0
+"""Until writes resume while the leader's disk still hangs. The time that it took is printed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,11 +97,17 @@ class FaultDriver:
         self.wrong: list[str] = []
         """Broken promises that no client sees."""
         self.slowest_s = 0.0
+        self.hung_leader_waits_s: list[float] = []
 
     @property
     def replaced(self) -> int:
         """Servers that were thrown away because their disk was damaged and they said so."""
         return self._disks.replaced
+
+    @property
+    def rebuilt(self) -> int:
+        """Servers that set a damaged log aside."""
+        return self._disks.rebuilt
 
     def _found(self, wrong: list[str]) -> None:
         for each in wrong:
@@ -117,6 +126,22 @@ class FaultDriver:
                 return
             await self._one(fault)
             await self.recover(fault.kind)
+
+    async def slow_disks(self, delay_s: float, until: float) -> None:
+        """Delay every sync of every server until that monotonic time, and check that no term has begun."""
+        before = await self._terms()
+        for server in self._servers:
+            server.delay_syncs(delay_s)
+        await asyncio.sleep(until - time.monotonic())
+        after = await self._terms()
+        await self._heal()
+        print(f"terms before the slow disks: {before}; after: {after}", flush=True)
+        if after != before:
+            self._found([f"equally slow disks caused an election: the terms went from {before} to {after}"])
+
+    async def _terms(self) -> list[int]:
+        found: list[Any] = [await server.get("/v1/agent/self") for server in self._servers]
+        return [int(each["Stats"]["raft"]["term"]) for each in found]
 
     async def _one(self, fault: Fault) -> None:
         victim = await self._victim(fault)
@@ -170,6 +195,7 @@ class FaultDriver:
             server.go_on()
             if not server.real:
                 server.set_clock(0.0)
+                server.delay_syncs(0.0)
 
     async def _begin_kill(self, fault: Fault, victim: Server) -> None:
         victim.kill()
@@ -226,6 +252,19 @@ class FaultDriver:
     async def _end_disk_full(self, fault: Fault, victim: Server) -> None:
         self._found(await self._disks.freed(victim))
 
+    async def _begin_disk_hang(self, fault: Fault, victim: Server) -> None:
+        leads = victim is await self.leader()
+        victim.delay_syncs(math.inf)
+        if not leads or fault.beside == "slow_all":
+            return
+        began, other = time.monotonic(), next(server for server in self._servers if server is not victim)
+        while time.monotonic() < began + HANDOVER_S:
+            if await self._write_at(other, b"1", timeout_s=0.5, key="handover"):
+                self.hung_leader_waits_s.append(time.monotonic() - began)
+                return
+            await asyncio.sleep(0.05)
+        self._found([f"no write for {HANDOVER_S:.0f} s while the disk of the leader {victim.name} hangs"])
+
     async def _begin_damage(self, fault: Fault, victim: Server) -> None:
         victim.kill()
 
@@ -265,13 +304,16 @@ class FaultDriver:
 
     async def _write(self, value: bytes) -> bool:
         for server in self._servers:
-            try:
-                answer = await server.ask("PUT", "/v1/kv/barrier", value, timeout_s=10)
-            except NoAnswer:
-                continue
-            if answer.status == 200 and answer.body.strip() == b"true":
+            if await self._write_at(server, value, timeout_s=10):
                 return True
         return False
+
+    async def _write_at(self, server: Server, value: bytes, *, timeout_s: float, key: str = "barrier") -> bool:
+        try:
+            answer = await server.ask("PUT", f"/v1/kv/{key}", value, timeout_s=timeout_s)
+        except NoAnswer:
+            return False
+        return answer.status == 200 and answer.body.strip() == b"true"
 
     async def _all_vote(self) -> bool:
         found: Any = await self._servers[0].get("/v1/operator/raft/configuration?stale")

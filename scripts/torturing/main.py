@@ -23,11 +23,20 @@ def parsed(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--consul", default="", metavar="PATH", help="a real Consul in the place of one server")
     parser.add_argument("--tls", action="store_true", help="servers verify each other")
     parser.add_argument("--kinds", default=",".join(DECK), help=f"faults, some {LASTS_S[0]} to {LASTS_S[1]} s long")
+    parser.add_argument(
+        "--slow-disks",
+        type=float,
+        default=0.0,
+        metavar="SECONDS",
+        help="instead of faults, delay every sync of every server; any election is a failure",
+    )
     parser.add_argument("--plant", choices=sorted(PLANTS), default="", help="spoil what the checkers see")
     parser.add_argument("--folder", default="", help="keeps history.jsonl and the servers' logs there")
     options = parser.parse_args(arguments)
     if unknown := set(options.kinds.split(",")) - set(DECK):
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
+    if options.slow_disks and options.consul:
+        parser.error("--slow-disks cannot delay the syncs of a real Consul")
     return options
 
 

@@ -89,10 +89,8 @@ class Torture:
 
     def _up(self) -> None:
         self._net.up()
-        source = Path(__file__).with_name("clock.c")
-        subprocess.run(
-            ["gcc", "-shared", "-fPIC", "-O2", "-o", str(self._folder / "clock.so"), str(source)], check=True
-        )
+        sources = [Path(__file__).with_name(name) for name in ("clock.c", "syncs.c")]
+        subprocess.run(["gcc", "-shared", "-fPIC", "-O2", "-o", self._folder / "faults.so", *sources], check=True)
         small = self._load.rng.choice([server for server in self._servers if not server.real])
         for server in self._servers:
             server.prepare(small_disk=server is small)
@@ -121,7 +119,10 @@ class Torture:
             for mode in WATCHERS:
                 group.create_task(Watcher(self._load, mode).run())
             group.create_task(self._generations(group, until))
-            await self._driver.run(faults, until)
+            if options.slow_disks:
+                await self._driver.slow_disks(options.slow_disks, until)
+            else:
+                await self._driver.run(faults, until)
             await asyncio.sleep(max(0.0, until - time.monotonic()))
             self._load.running = False
 
@@ -222,6 +223,9 @@ class Torture:
         )
         print(f"{sum(self._driver.done.values())} faults: {faults}")
         print(f"{self._driver.replaced} servers replaced, {self._net.relayed} packets on slow links")
+        print(f"{self._driver.rebuilt} damaged logs set aside")
+        if waits := self._driver.hung_leader_waits_s:
+            print(f"the leader's disk hung {len(waits)} times; writes resumed after at most {max(waits):.1f} s")
         print(f"slowest recovery {self._driver.slowest_s:.1f} s; {len(self._last)} keys compared at the end")
         if self._options.consul:
             print("not asked of a real Consul: full disk, damaged files, wall clock; default reads count as stale ones")

@@ -44,6 +44,7 @@ class Server(AgentProcess):
         """Monotonic seconds."""
         self.has_small_disk = False
         self._clock = self.folder / "clock"
+        self._sync_delay = self.folder / "sync-delay"
         joins = [f"-retry-join={ip}" for ip in net.ips.values() if ip != self.ip]
         flags = [
             "-server",
@@ -57,7 +58,11 @@ class Server(AgentProcess):
         words = words_of((real,) if real else OURS, self.name, self.ip, self.data, *flags, *more)
         self.words = [*net.enter(number), *words]
         if not real:
-            self.environ |= {"LD_PRELOAD": str(folder / "clock.so"), "TORTURE_CLOCK": str(self._clock)}
+            self.environ |= {
+                "LD_PRELOAD": str(folder / "faults.so"),
+                "TORTURE_CLOCK": str(self._clock),
+                "TORTURE_SYNC_DELAY": str(self._sync_delay),
+            }
 
     def prepare(self, *, small_disk: bool) -> None:
         """Make its places. With a small disk its data lies on a tmpfs that `fill` can fill."""
@@ -69,6 +74,7 @@ class Server(AgentProcess):
             run("mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK}", "none", str(self.data))
         if not self.real:
             self._clock.write_bytes(struct.pack("d", 0.0))
+            self._sync_delay.write_bytes(struct.pack("d", 0.0))
 
     # --- its life ---------------------------------------------------------------------------------------------------
 
@@ -105,6 +111,11 @@ class Server(AgentProcess):
         """Its wall clock is that much ahead, from now on. Of ours only: Go reads the clock past every library."""
         with self._clock.open("r+b") as file:
             file.write(struct.pack("d", offset_s))
+
+    def delay_syncs(self, seconds: float) -> None:
+        """Make each of its syncs wait that long; with infinity, its disk hangs. Of ours only."""
+        with self._sync_delay.open("r+b") as file:
+            file.write(struct.pack("d", seconds))
 
     def fill(self) -> None:
         """No byte is free on its disk any more."""

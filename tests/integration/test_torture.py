@@ -16,6 +16,7 @@ from tests.support.tiers import fresh, in_ci, in_full
     [
         in_full("--seconds 60 --seed 7", id="short"),
         in_ci("--seconds 40 --seed 9 --tls", id="tls"),
+        in_full("--seconds 600 --slow-disks 0.5", id="slow-disks"),
         in_full(f"--seconds 1200 --seed {fresh(1)[0]}"),
     ],
 )

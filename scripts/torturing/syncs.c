@@ -1,0 +1,31 @@
+/* A slow or hung disk for one process: LD_PRELOAD this. TORTURE_SYNC_DELAY names a file with a double, the seconds that
+ * each fsync and fdatasync waits first. The file is mapped and polled, so a sync that hangs returns when it is reset. */
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <stdlib.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#define POLL_US 10000
+
+static const volatile double *delay;
+
+__attribute__((constructor)) static void map_delay(void) {
+    const char *path = getenv("TORTURE_SYNC_DELAY");
+    int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
+    if (file < 0) _exit(97);
+    void *at = mmap(NULL, sizeof(double), PROT_READ, MAP_SHARED, file, 0);
+    if (at == MAP_FAILED) _exit(97);
+    close(file);
+    delay = at;
+}
+
+static int delayed(long call, int file) {
+    for (double waited = 0; delay && waited < *delay; waited += POLL_US / 1e6) usleep(POLL_US);
+    return (int)syscall(call, file);
+}
+
+int fsync(int file) { return delayed(SYS_fsync, file); }
+
+int fdatasync(int file) { return delayed(SYS_fdatasync, file); }
