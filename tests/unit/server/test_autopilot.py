@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,7 +12,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.operator import health_json, state_json
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.leader import autopilot
-from pyconsul_agent.server.leader.autopilot import Autopilot
+from pyconsul_agent.server.leader.autopilot import Autopilot, worth_removing
 from pyconsul_agent.server.leader.server_health import (
     DEFAULTS,
     LeaderPosition,
@@ -237,6 +238,12 @@ class Raft:
     last_term = 3
     last_index = 1000
 
+    def foreign_servers(self):
+        return ["f"]
+
+    def is_replica(self, server_id):
+        return server_id not in ("f", "w")
+
 
 class Membership:
     def __init__(self, found):
@@ -318,6 +325,24 @@ def test_driver_promotes_at_its_first_judgment_and_removes_right_after():
     assert membership.removed == ["x"]
     assert healthy(seen) == "abd"
     assert pilot.server_states == {}  # not leading any more
+
+
+def test_a_server_with_another_log_or_an_incomplete_one_gets_no_vote():
+    membership = Membership(configuration("a", "b", "c", nonvoters="fw"))
+    _, seen, _ = driven(membership, [member(name) for name in "abcfw"], 15)
+    assert membership.promoted == []
+    assert (seen["f"].healthy, seen["f"].silence) == (False, "it has the log of another cluster")
+
+
+@pytest.mark.parametrize(
+    ("voters", "dead", "removed"),
+    [("abc", "c", ""), ("abcd", "d", "d"), ("abcde", "e", ""), ("abcde", "de", "de"), ("abcdef", "ef", "e")],
+)
+def test_an_enrolled_cluster_removes_dead_voters_only_if_the_quorum_shrinks(voters, dead, removed):
+    found = configuration(*voters, nonvoters="n")
+    servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
+    removals = worth_removing(removable(found, servers, DEFAULTS), found, servers)
+    assert removals == Removals(failed_names=tuple(f"node-{name}" for name in f"n{removed}"))
 
 
 def test_a_server_that_falls_silent_between_its_judgment_and_its_promotion_gets_no_vote(monkeypatch):

@@ -1,0 +1,18 @@
+"""An enrolled cluster keeps the vote of a dead third server."""
+
+import asyncio
+
+from tests.sim.enrollment_support import simulate
+
+
+def test_a_server_that_returns_forms_a_quorum_with_the_one_that_survived():
+    async def scenario(site):
+        first, second, third, _ = await site.whole()
+        third.kill()
+        await asyncio.sleep(40)
+        assert await site.voters() == ["n1", "n2", "n3"]
+        second.kill()
+        third.start()
+        await site.serving(first, third, within_s=20)
+
+    simulate(scenario)

@@ -1,0 +1,157 @@
+"""A leader that cannot commit, or that nobody can connect to, gives way; and nothing else causes an election."""
+
+import asyncio
+import math
+
+import pytest
+
+from tests.sim.cluster_support import run_example
+
+DEFAULT_TIMING = {"performance": {"raft_multiplier": 5}}
+RPC_PORT = 8300
+
+
+async def first_write_s(run, node):
+    """Return how long it takes until a write through this agent succeeds."""
+    began = run.world.loop.time()
+    while run.world.loop.time() < began + 60:
+        try:
+            if (await run.ask(node.name, "PUT", "/v1/kv/key", b"1", timeout_s=1.0)).status == 200:
+                break
+        except TimeoutError:
+            continue
+        await asyncio.sleep(0.1)
+    return run.world.loop.time() - began
+
+
+def elections_of(run):
+    """Return a list that collects the names of those who are elected from now on."""
+    elected = []
+    run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
+    return elected
+
+
+async def write_for(run, duration_s, writers):
+    """Write through the client agent without a pause; every write must succeed."""
+    until = run.world.loop.time() + duration_s
+
+    async def write(key):
+        while run.world.loop.time() < until:
+            await run.put("client1", key, str(run.world.loop.time()))
+
+    await asyncio.gather(*(write(f"key{number}") for number in range(writers)))
+
+
+def test_writes_resume_through_every_agent_within_ten_seconds_after_the_leaders_disk_hangs():
+    async def scenario(run):
+        leader, elected = run.cluster.leader, elections_of(run)
+        leader.host.disk.sync_delay_s = math.inf
+        waits = await asyncio.gather(*(first_write_s(run, node) for node in run.nodes.values()))
+        assert max(waits) < 10
+        await asyncio.sleep(40)
+        await run.put(leader.name, "later", "through the hung server")
+        assert await run.get(leader.name, "later", "&stale") == "through the hung server"
+        leader.host.disk.sync_delay_s = 0.0
+        await run.equal()
+        assert len(elected) == 1
+
+    run_example(scenario, **DEFAULT_TIMING)
+
+
+def test_a_write_that_waits_for_the_hung_disk_ends_with_the_handover():
+    async def scenario(run):
+        leader = run.cluster.leader
+        leader.host.disk.sync_delay_s = math.inf
+        answer = await run.ask(leader.name, "PUT", "/v1/kv/key", b"1", timeout_s=6)
+        assert (answer.status, b"leadership lost while committing log" in answer.body) == (500, True)
+        leader.host.disk.sync_delay_s = 0.0
+
+    run_example(scenario, **DEFAULT_TIMING)
+
+
+def test_a_leader_whose_disk_is_far_slower_than_the_others_gives_way_once():
+    async def scenario(run):
+        leader, elected = run.cluster.leader, elections_of(run)
+        leader.host.disk.sync_delay_s = 2.0
+        for _ in range(10):
+            await run.ask("client1", "PUT", "/v1/kv/key", b"1")
+        assert len(elected) == 1
+        assert await first_write_s(run, run.nodes["client1"]) < 0.5
+        leader.host.disk.sync_delay_s = 0.0
+
+    run_example(scenario, **DEFAULT_TIMING)
+
+
+@pytest.mark.parametrize(
+    ("leader_s", "followers_s"), [(0.5, (0.5, 0.5)), (2.0, (2.0, 2.0)), (2.0, (2.0, 0.0)), (0.4, (0.0, 0.0))]
+)
+def test_slow_disks_cause_no_election_unless_the_others_are_a_much_faster_quorum(leader_s, followers_s):
+    async def scenario(run):
+        await asyncio.sleep(3)
+        leader, elected = run.cluster.leader, elections_of(run)
+        followers = [node for node in run.cluster.servers if node is not leader]
+        for node, delay_s in zip((leader, *followers), (leader_s, *followers_s), strict=True):
+            node.host.disk.sync_delay_s = delay_s
+        await write_for(run, 25, writers=3)
+        assert elected == []
+        for node in run.cluster.servers:
+            node.host.disk.sync_delay_s = 0.0
+
+    run_example(scenario)
+
+
+def test_one_pause_of_three_seconds_is_no_stall():
+    async def scenario(run):
+        disk, elected = run.cluster.leader.host.disk, elections_of(run)
+        for _ in range(3):
+            disk.sync_delay_s = math.inf
+            run.world.loop.call_later(3.0, disk.clear_faults)
+            await run.put("client1", "key", "paused")
+            await run.put("client1", "key", "quick")
+        assert elected == []
+
+    run_example(scenario)
+
+
+def test_a_watcher_at_a_follower_whose_disk_hangs_sees_the_next_change():
+    async def scenario(run):
+        await run.put("client1", "key", "old")
+        for server in run.cluster.servers:  # the client agent uses one of them
+            if server.is_leader:
+                await server.process.call(server.raft.transfer_leadership)
+                await run.cluster.ready()
+            index = (await run.ask("client1", "GET", "/v1/kv/key")).headers["x-consul-index"]
+            path = f"/v1/kv/key?raw&stale&index={index}"
+            watch = asyncio.create_task(run.ask("client1", "GET", path, timeout_s=12))
+            server.host.disk.sync_delay_s = math.inf
+            await run.put(run.cluster.leader.name, "key", server.name)
+            assert (await watch).body.decode() == server.name
+            server.host.disk.sync_delay_s = 0.0
+            await run.equal()
+
+    run_example(scenario)
+
+
+def test_a_leader_that_nobody_can_connect_to_gives_way():
+    async def scenario(run):
+        leader, elected = run.cluster.leader, elections_of(run)
+        others = [node for node in run.nodes.values() if node is not leader]
+        for node in others:
+            run.world.network.block_port(node.host, leader.host, RPC_PORT)
+        assert max(await asyncio.gather(*(first_write_s(run, node) for node in others))) < 15
+        await asyncio.sleep(30)
+        assert len(elected) == 1
+        run.world.network.heal()
+
+    run_example(scenario, **DEFAULT_TIMING)
+
+
+def test_one_follower_that_cannot_connect_deposes_no_leader():
+    async def scenario(run):
+        elected = elections_of(run)
+        run.world.network.block_port(run.follower().host, run.cluster.leader.host, RPC_PORT)
+        await asyncio.sleep(30)
+        assert elected == []
+        run.world.network.heal()
+
+    run_example(scenario)
