@@ -94,8 +94,6 @@ class BackupStatus(Record, kw_only=True):
     age_s: float | None = None
     is_overdue: bool = False
     failure: str = ""
-    copy_failure: str = ""
-    """Why the last attempt to copy them to S3 failed."""
 
 
 class ServerObservations(Record, kw_only=True):
