@@ -10,8 +10,9 @@ from pyconsul_agent.config.options import SET_ASIDE, Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.observations import Observations
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX
 from pyconsul_agent.telemetry.stopwatch import Stopwatch
 
 PROBE_FILE = "disk-probe"
@@ -20,6 +21,15 @@ WRITE_INTERVAL_S = 9.0
 """Just under two intervals of the findings, so that every second check writes."""
 PATIENCE_S = 1.5
 NOT_THE_DISK = (errno.EMFILE, errno.ENFILE)
+
+
+class Inspection(Record):
+    """What the data directory shows. The fields are those of `Observations`."""
+
+    space: tuple[int, int] | None = None
+    unused_raft: str = ""
+    set_aside: tuple[str, ...] = ()
+    damaged_logs: tuple[str, ...] = ()
 
 
 class DiskProbe:
@@ -40,9 +50,7 @@ class DiskProbe:
         self._write_due = -math.inf
         self._write_error = ""
         self._inspect_error = "no response in time"
-        self._space: tuple[int, int] | None = None
-        self._unused_raft = ""
-        self._set_aside: tuple[str, ...] = ()
+        self._found = Inspection()
 
     async def observe(self, seen: Observations) -> Observations:
         """Return `seen` with the state of the disk. Waits at most `PATIENCE_S`."""
@@ -55,12 +63,13 @@ class DiskProbe:
         unseen = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
         return replace(
             seen,
-            disk=self._space,
+            disk=self._found.space,
             disk_stalled_s=max(self._inspecting.stalled_s(now), self._writing.stalled_s(now)),
             disk_slow_s=max(self._inspecting.slow_s(now), self._writing.slow_s(now)),
             disk_error=self._write_error,
-            unused_raft=self._unused_raft,
-            set_aside=self._set_aside,
+            unused_raft=self._found.unused_raft,
+            set_aside=self._found.set_aside,
+            damaged_logs=self._found.damaged_logs,
             unseen=seen.unseen + unseen,
         )
 
@@ -71,20 +80,27 @@ class DiskProbe:
     async def _inspect(self) -> None:
         self._inspecting.start(self._now())
         try:
-            self._space, self._unused_raft, self._set_aside = await self._worker(self._read_directory)
+            self._found = await self._worker(self._read_directory)
         except OSError as error:
-            self._space, self._inspect_error = None, error.strerror or str(error)
+            self._found = replace(self._found, space=None)
+            self._inspect_error = error.strerror or str(error)
         else:
             self._inspect_error = ""
         self._inspecting.stop(self._now())
 
-    def _read_directory(self) -> tuple[tuple[int, int], str, tuple[str, ...]]:
+    def _read_directory(self) -> Inspection:
         options, files = self._options, self._files
         raft = f"{options.data_dir}/raft"
-        was_server = not options.server and files.is_dir(raft)
-        names = files.list_dir(options.data_dir) if options.enrolled else ()
-        set_aside = tuple(f"{options.data_dir}/{name}" for name in names if name.startswith(SET_ASIDE))
-        return files.space(options.data_dir), raft if was_server else "", set_aside
+        has_raft = files.is_dir(raft)
+        return Inspection(
+            space=files.space(options.data_dir),
+            unused_raft=raft if has_raft and not options.server else "",
+            set_aside=self._paths_in(options.data_dir, SET_ASIDE) if options.enrolled else (),
+            damaged_logs=self._paths_in(raft, DAMAGED_PREFIX) if has_raft and options.server else (),
+        )
+
+    def _paths_in(self, directory: str, prefix: str) -> tuple[str, ...]:
+        return tuple(f"{directory}/{name}" for name in self._files.list_dir(directory) if name.startswith(prefix))
 
     async def _write(self) -> None:
         self._writing.start(self._now())

@@ -64,6 +64,8 @@ class ServerObserver:
             commit_stalled_s=commits.stopwatch.stalled_s(now) if leads else 0.0,
             commit_slow_s=commits.stopwatch.slow_s(now) if leads else 0.0,
             elections=commits.recent_elections(),
+            is_stray=core.raft.is_stray,
+            foreign_servers=tuple(self._foreign_servers()),
             divergence=self._diverging,
             journal_fails=bool(core.history.trouble),
             lacks_connect_ca=leads and self._lacks_connect_ca(),
@@ -84,6 +86,11 @@ class ServerObserver:
         for server_id, error in core.evidence.links.links().items():
             if error and (target := core.directory.by_id(server_id)) is not None:
                 yield BrokenLink(core.config.node_name, target.name, error)
+
+    def _foreign_servers(self) -> Iterator[str]:
+        for server_id in self._core.raft.foreign_servers():
+            server = self._core.directory.by_id(server_id)
+            yield server.name if server is not None else server_id
 
     def _lacks_connect_ca(self) -> bool:
         """Return whether there should be a CA and there is none. With `-dev` it is created at its first use."""

@@ -113,6 +113,10 @@ class ServerObservations(Record, kw_only=True):
     """Both are 0 unless it leads and its commits are that late."""
     elections: int = 0
     """The length of the current series of elections."""
+    is_stray: bool = False
+    """Whether it has given way to another cluster."""
+    foreign_servers: tuple[str, ...] = ()
+    """The names of the servers that it has recently refused, or been refused by, because their logs differ."""
     divergence: tuple[str, ...] = ()
     journal_fails: bool = False
     lacks_connect_ca: bool = False
@@ -164,6 +168,8 @@ class Observations(Record, kw_only=True):
     """Why the last test write failed."""
     unused_raft: str = ""
     """A server's folder in a client's data directory."""
+    damaged_logs: tuple[str, ...] = ()
+    """The directories with the damaged Raft logs that this server has set aside."""
     is_trial: bool = False
     set_aside: tuple[str, ...] = ()
     """The folders with a server's data from before a restore."""

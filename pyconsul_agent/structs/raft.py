@@ -10,6 +10,9 @@ import enum
 
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 
+DAMAGED_PREFIX = "damaged-"
+"""Starts the names of the directories in raft/ that hold a damaged log."""
+
 
 class EntryType(enum.IntEnum):
     """What a log entry is for."""

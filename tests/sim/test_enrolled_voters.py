@@ -2,9 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from tests.sim.enrollment_support import simulate
 
 
+@pytest.mark.heavy
 def test_a_server_that_returns_forms_a_quorum_with_the_one_that_survived():
     async def scenario(site):
         first, second, third, _ = await site.whole()

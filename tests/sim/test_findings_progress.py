@@ -324,3 +324,14 @@ def test_an_agent_that_stops_examining_itself_does_not_stay_healthy():
         await idle.until_well()
 
     run(scenario, servers=1)
+
+
+def test_a_log_that_was_set_aside_is_a_finding_until_its_directory_is_gone():
+    async def scenario(idle):
+        files, directory = idle.site.files(idle.follower), f"{DATA_DIR}/raft/damaged-1"
+        files.make_dirs(directory)
+        assert directory in await idle.found("log-set-aside", "warning", idle.follower)
+        files.remove_tree(directory)
+        await idle.until_well()
+
+    run(scenario)

@@ -17,6 +17,10 @@ def voters(node):
     return {server.id for server in node.raft.configuration()[0].servers if server.suffrage == Suffrage.VOTER}
 
 
+async def findings_at(run, name):
+    return {(each["Kind"], each["Node"]) for each in (await run.json(name, "/v1/status/diagnosis"))["Findings"]}
+
+
 async def found_another_cluster(run, *, restarts=0, **flags):
     """Start a server that founds its own cluster, and write more to it than the example cluster has."""
     stray = run.cluster.add("stray", "10.0.0.99", server=True, bootstrap=True, **FAST, **flags)
@@ -40,6 +44,9 @@ def test_a_stray_founder_gets_no_vote_no_entry_and_no_traffic_also_after_a_resta
         await asyncio.sleep(25)
         assert (leader.is_leader, leader.raft.term, len(voters(leader))) == (True, term, 3)
         assert leader.raft.foreign_servers() == [stray.agent.node_id]
+        found = await findings_at(run, "client1")
+        assert {("stray-server", "stray"), ("foreign-log", "stray")} <= found
+        assert {node for _, node in found} <= {"stray", ""}
 
         await stray.stop()
         run.cluster.isolate(stray)
@@ -91,6 +98,7 @@ def test_a_disk_from_another_cluster_is_refused_even_without_a_log_id():
         stray.start()
         await asyncio.sleep(25)
         assert leader.raft.foreign_servers() == [stray.agent.node_id]
+        assert {node for kind, node in await findings_at(run, "client1") if kind == "foreign-log"} == {"stray"}
         assert (len(voters(leader)), disk.log, disk.hard_state.log_id) == (3, entries, b"")
 
     run_example(scenario)

@@ -5,6 +5,7 @@ import math
 
 import pytest
 
+from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.cluster_support import run_example
 
 DEFAULT_TIMING = {"performance": {"raft_multiplier": 5}}
@@ -18,7 +19,7 @@ async def first_write_s(run, node):
         try:
             if (await run.ask(node.name, "PUT", "/v1/kv/key", b"1", timeout_s=1.0)).status == 200:
                 break
-        except TimeoutError:
+        except NoAnswer:
             continue
         await asyncio.sleep(0.1)
     return run.world.loop.time() - began

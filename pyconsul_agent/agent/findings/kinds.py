@@ -35,6 +35,10 @@ _NEW_CREDENTIALS = Kind(
     public="Files of `cluster credentials` have ended, or will soon; `cluster credentials -list` names them.",
 )
 _CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate is valid.")
+_REJOIN = Kind(
+    "Stop that server, remove `bootstrap` and `bootstrap_expect = 1` from its configuration, move raft/ out of its "
+    "data directory, and start it. Writes that it accepted on its own are only in that directory."
+)
 
 KINDS: Mapping[str, Kind] = {
     "clock-skew": Kind("Synchronize the machine's clock."),
@@ -56,6 +60,8 @@ KINDS: Mapping[str, Kind] = {
     "gossip-key-wrong": Kind("Give that agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
     "name-taken": Kind("Give one of the two another name with -node."),
     "join-failed": Kind("Check the join address, the datacenter, and that port 8301 is open for TCP and UDP."),
+    "stray-server": _REJOIN,
+    "foreign-log": _REJOIN,
     "several-leaders": Kind(
         "Stop the server that began a cluster of its own (-bootstrap, bootstrap_expect = 1), and compare the others' "
         "data with your last snapshot. Start it again without that setting and with an empty data directory.",
@@ -104,6 +110,7 @@ KINDS: Mapping[str, Kind] = {
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
+    "log-set-aside": Kind("Check that disk and the kernel's log. When the server has caught up, delete the directory."),
     "data-set-aside": Kind("Take what you need from it, as the manual's page on restoring says, and delete it."),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),

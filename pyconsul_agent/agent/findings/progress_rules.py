@@ -28,6 +28,26 @@ def commits(seen: Observations) -> Iterator[Fault]:
         yield Fault("elections-repeated", WARNING, "", summary)
 
 
+def logs(seen: Observations) -> Iterator[Fault]:
+    """Report servers with the log of another cluster, and damaged logs that were set aside.
+
+    Both sides of a refusal see the other one as foreign. The side that has a leader names the other, and a side that
+    has none names itself, so that an operator is not sent to a healthy server.
+    """
+    foreign = seen.server.foreign_servers
+    if seen.server.is_stray:
+        summary = "It has the log of another cluster than the one that it has joined, and serves no requests."
+        yield Fault("stray-server", CRITICAL, seen.node, summary)
+    elif foreign and seen.leaderless:
+        yield Fault("foreign-log", CRITICAL, seen.node, f"Its log is from another cluster than that of {foreign[0]}.")
+    else:
+        for name in foreign:
+            yield Fault("foreign-log", CRITICAL, name, f"Its log is from another cluster than that of {seen.node}.")
+    for directory in seen.damaged_logs:
+        summary = f"Its Raft log was damaged, and was moved to {directory}."
+        yield Fault("log-set-aside", WARNING, seen.node, summary, directory)
+
+
 def links(seen: Observations) -> Iterator[Fault]:
     """Report each server that other servers cannot connect to, and a client that cannot reach the server it uses."""
     by_target: dict[str, list[BrokenLink]] = {}

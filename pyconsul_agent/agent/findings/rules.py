@@ -236,6 +236,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _backups,
     _state,
     progress_rules.commits,
+    progress_rules.logs,
     progress_rules.links,
     progress_rules.disk_writes,
     progress_rules.applications,

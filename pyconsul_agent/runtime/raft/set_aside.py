@@ -17,9 +17,9 @@ from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft.snapshot_files import sync_directory
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX
 
 MARKER_FILE = "setting-aside"
-DIRECTORY_PREFIX = "damaged-"
 DIRECTORIES_MAX = 3
 """A disk that has damaged so many logs needs an operator, and the copies must not fill it."""
 
@@ -33,12 +33,12 @@ class Move(Record):
 
 def begin(raft_directory: str, term: int) -> Move:
     """Choose the target directory and write the marker. Raises StorageError if there are too many already."""
-    names = (f"{DIRECTORY_PREFIX}{number}" for number in range(1, DIRECTORIES_MAX + 1))
+    names = (f"{DAMAGED_PREFIX}{number}" for number in range(1, DIRECTORIES_MAX + 1))
     free = next((name for name in names if not os.path.exists(os.path.join(raft_directory, name))), None)
     if free is None:
         raise StorageError(
             f"raft storage: the log is damaged again, after {DIRECTORIES_MAX} were set aside: check the disk, then "
-            f"remove {os.path.join(raft_directory, DIRECTORY_PREFIX)}* and restart the agent"
+            f"remove {os.path.join(raft_directory, DAMAGED_PREFIX)}* and restart the agent"
         )
     marker = os.path.join(raft_directory, MARKER_FILE)
     with open(f"{marker}.tmp", "w") as file:
@@ -57,7 +57,7 @@ def unfinished(raft_directory: str) -> Move | None:
         return None
     with open(marker, errors="replace") as file:
         directory, _, term = file.read().strip().partition(" ")
-    if not (directory.removeprefix(DIRECTORY_PREFIX).isdecimal() and term.isdecimal()):
+    if not (directory.removeprefix(DAMAGED_PREFIX).isdecimal() and term.isdecimal()):
         raise StorageError(f"raft storage: {marker} is unreadable: move {raft_directory} away and restart the agent")
     return Move(directory, int(term))
 
