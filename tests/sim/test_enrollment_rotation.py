@@ -12,6 +12,7 @@ from pyconsul_agent.env.pem import certificates as der_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
+from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
 from pyconsul_agent.wire.join_token import parse_join_token
@@ -112,6 +113,7 @@ def test_the_next_leader_finishes_a_rotation():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_ca_is_replaced_before_its_end_again_and_again():
     async def scenario(site):
         server = await site.found()
@@ -119,7 +121,9 @@ def test_the_ca_is_replaced_before_its_end_again_and_again():
         seen = secrets(site, client)["ca"]
         for _ in range(2):
             site.jump(3 * YEAR_S + 86400)
-            await asyncio.sleep(10)
+            await site.serving(server, client)
+            assert secrets(site, client)["ca"] == seen[-1:], "a clock that has just jumped replaces no CA"
+            await asyncio.sleep(JUMP_HOLD_S + 10)
             await site.serving(server, client)
             seen += secrets(site, client)["ca"]
         assert len({certificates.fingerprint_of(Authority(certificate=each)) for each in seen}) == len(seen) == 3
