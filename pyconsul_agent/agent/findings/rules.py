@@ -201,6 +201,8 @@ def _backups(seen: Observations) -> Iterator[Fault]:
         yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and saving one fails ({failure}).")
     elif seen.backups.is_overdue:
         yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
+    if seen.is_trial:
+        yield Fault("trial", WARNING, seen.node, "This is a trial of a restore. It contacts and admits no machine.")
     for folder in seen.set_aside[:LISTED_MAX]:
         summary = f"Its data from before the restore is in {folder}, and may hold writes that the backup lacked."
         yield Fault("data-set-aside", WARNING, seen.node, summary, folder)
