@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from itertools import groupby
 
@@ -83,7 +83,10 @@ class AntiEntropy:
         *,
         cluster_size: Callable[[], int],
         agent_token: Callable[[], str] = lambda: "",
+        owns_node: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        """`owns_node` returns when this agent may write its node's rows: a copy of another agent never may."""
+        self._owns_node = owns_node
         self._state = state
         self._caller = caller
         self._log = log
@@ -325,6 +328,8 @@ class AntiEntropy:
         self._tell(write)
 
     async def _perform(self, write: Write) -> None:
+        if self._owns_node is not None:
+            await self._owns_node()
         if isinstance(write.request, DeregisterRequest):
             await self._deregister(write.request)
         else:

@@ -194,6 +194,7 @@ def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens
         env.random,
         cluster_size=lambda: len(node.lan_members()),
         agent_token=lambda: tokens.agent,
+        owns_node=node.lan.wait_until_id_is_uncontested,
     )
 
 

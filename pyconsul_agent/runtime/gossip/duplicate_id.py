@@ -46,6 +46,22 @@ class DuplicateWatch:
         self._answers = answers
         self._established = not node_id
         self._suspects: asyncio.Queue[Duplicate] = asyncio.Queue(1)
+        self._cleared = asyncio.Event()
+        self._cleared.set()
+
+    @property
+    def is_contested(self) -> bool:
+        """Whether a twin is suspected or proven."""
+        return not self._cleared.is_set()
+
+    async def uncontested(self) -> None:
+        """Return when no twin is suspected, which is never if one is proven.
+
+        An agent learns of its servers from the same member list that raises a suspicion, and that list is inspected
+        first. So a copy that waits here before each write never changes the original's rows in the catalog.
+        """
+        while self.is_contested:
+            await self._cleared.wait()
 
     def inspect(self, members: Sequence[PushNodeState], *, we_asked: bool) -> None:
         """Take the other side's member list of a push/pull."""
@@ -56,6 +72,7 @@ class DuplicateWatch:
             self._established = not all(map(self._has_our_id, members))
         elif we_asked and not self._suspects.full():
             self._suspects.put_nowait(twin)
+            self._cleared.clear()
 
     async def wait(self) -> Duplicate:
         """Return when a twin is proven."""
@@ -67,6 +84,8 @@ class DuplicateWatch:
                 await sleep(INTERVAL_S)
             else:
                 return twin
+            if self._suspects.empty():
+                self._cleared.set()
 
     async def _is_there(self, twin: Duplicate) -> bool:
         """The ping alone would be answered by ourselves, where our former address still leads here."""

@@ -437,6 +437,15 @@ class GossipPool:
         owner = self._driver.serf.name_taken_by
         return None if owner is None else endpoint(*owner)
 
+    @property
+    def is_id_contested(self) -> bool:
+        """Whether another living member may own our node ID."""
+        return self._driver.twins.is_contested
+
+    async def wait_until_id_is_uncontested(self) -> None:
+        """Return once no other living member may own our node ID. Someone must be in `wait_for_twin`."""
+        await self._driver.twins.uncontested()
+
     async def wait_for_twin(self) -> str:
         """Return, with its name and address, when another living member is proven to own our node ID."""
         twin = await self._driver.twins.wait()
