@@ -35,7 +35,7 @@ def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
     if not data_dir or not files.exists(path):
         return {}
     try:
-        body = json.loads(files.read(path, bytes_max=BYTES_MAX))
+        body = json.loads(files.read(path, bytes_max=BYTES_MAX).strip() or b"{}")
         if not isinstance(body, dict) or not all(isinstance(secret, str) for secret in body.values()):
             raise ValueError("no object of texts")
     except (OSError, ValueError, RecursionError) as error:

@@ -61,7 +61,9 @@ if TYPE_CHECKING:
 START_AGAIN = -1
 """In place of an exit code: whoever runs the agent stops it, and makes another."""
 REMOVED = 78
-"""The exit code of a removed machine, which the systemd unit does not restart."""
+"""The exit code of a removed or copied machine, which the systemd unit does not restart."""
+CLEAN_STOP = "PYCONSUL_CLEAN_STOP"
+"""A variable. With 1, exit code 1 means a failure that a restart may fix: a stop by a signal gives 0, a copy 78."""
 
 
 class Agent:
@@ -355,7 +357,12 @@ class Agent:
     async def _stop_if_copy(self) -> None:
         twin = await self.delegate.wait_for_twin()
         text = f"Member {twin} has this agent's node ID '{self.node_id}': is this data directory a copy of another's?"
-        self._fatal(ConsulError(text))
+        if self._enrollment is not None:
+            self._enrollment.stop_as_copy(text, self._fatal)
+        elif self._env.environ.get(CLEAN_STOP) == "1":
+            self._fatal(Removed(text))
+        else:
+            self._fatal(ConsulError(text))
 
     async def _join_again(self, addresses: tuple[str, ...]) -> None:
         try:
@@ -373,8 +380,9 @@ class Agent:
             self.finished.set()
 
     async def leave(self) -> None:
-        """Leave the cluster in order. `stop` follows."""
-        await self.delegate.leave()
+        """Leave the cluster in order. `stop` follows. A copy does not leave, since that would remove the original."""
+        if not self.delegate.lan.is_id_contested:
+            await self.delegate.leave()
 
     async def stop(self, *, silently: bool = False) -> None:
         """Stop everything in order; nothing is left afterwards. Idempotent. `silently`: as `HTTPServer.stop`."""

@@ -23,9 +23,9 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
-from pyconsul_agent.errors import ConfigError, RPCError
+from pyconsul_agent.errors import ConfigError, Removed, RPCError
 from pyconsul_agent.runtime.enrollment.census import Census
-from pyconsul_agent.runtime.enrollment.final_stop import recording_stops
+from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
 from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
 from pyconsul_agent.runtime.enrollment.peers import Peers
@@ -64,7 +64,8 @@ class Enrollment:
         trust = identity.grant.trust
         enrolled_as = (identity.name, trust.datacenter, trust.domain)
         if enrolled_as != (options.node_name, options.datacenter, options.domain.strip(".")):
-            raise ConfigError("this machine is enrolled with -node={} -datacenter={} -domain={}".format(*enrolled_as))
+            flags = "-node={} -datacenter={} -domain={}".format(*enrolled_as)
+            raise ConfigError(f"this machine is enrolled with {flags}: leave these settings out, or enroll it again")
         self._options = options
         self._env = env
         self._log = log.named("enrollment")
@@ -133,6 +134,15 @@ class Enrollment:
             tasks.start(self._reunion.call(self._service.hosts), "call after a restore")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
+
+    def stop_as_copy(self, cause: str, fatal: Callable[[BaseException], None]) -> None:
+        """Stop this agent for good, because a living one has the same identity."""
+        data_dir = self._options.data_dir
+        advice = (
+            f"On a copy, empty {data_dir} and enroll it under another name. "
+            f"If this is the original, stop the other agent and delete {data_dir}/{STOPPED_FILE}"
+        )
+        recording_stops(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
 
     def _earlier(self) -> RestoreRejoin:
         if self._reunion is None:

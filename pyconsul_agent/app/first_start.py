@@ -10,14 +10,15 @@ from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.app import recovered_start, restore
 from pyconsul_agent.app.earlier_cluster import founded_already, refuse_living_servers
 from pyconsul_agent.app.joins import Find, finder
-from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.config.options import IDENTITY_FILE, Options, Ports
 from pyconsul_agent.config.trial import TRIAL_NOTICE
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_of
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
@@ -77,6 +78,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
 async def _later_start(options: Options, env: Env, log: Log) -> None:
     """Do what must precede Raft on a machine that is enrolled already. Raises ConfigError or Removed."""
     refuse_if_stopped(env.files, options.data_dir)
+    _report_unused_token(options, env, log)
     if options.enrolled is not None and options.enrolled.is_trial:
         log.warn(TRIAL_NOTICE)
     elif env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
@@ -84,6 +86,37 @@ async def _later_start(options: Options, env: Env, log: Log) -> None:
     elif options.server and recovered_start.is_requested(env.files, options.data_dir):
         key = own_key(env.files, options.data_dir, make=False)
         await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key))
+
+
+def _report_unused_token(options: Options, env: Env, log: Log) -> None:
+    """Log that a join token has no effect. Containers get theirs at every start, so only a mismatch is a warning."""
+    if options.enrolled is None or options.enrolled.unused_token is None:
+        return
+    if mismatch := _token_mismatch(options.enrolled.unused_token, env.files, options.data_dir):
+        log.warn(f"The join token is not used: {mismatch}")
+    else:
+        log.info("The join token is not used: this machine is enrolled already")
+
+
+def _token_mismatch(text: str, files: Files, data_dir: str) -> str:
+    """Return how a join token contradicts the enrollment in `data_dir`, and what to do; "" if it does not."""
+    identity = stored_identity(files, data_dir)
+    try:
+        token = parse_join_token(text)
+    except DecodeError:
+        return ""
+    if identity is None:
+        return ""
+    trust = identity.grant.trust
+    known = [*certificates.authorities_in(trust.succession), *map(certificates.fingerprint_of, trust.authorities)]
+    if token.authority not in known:
+        return (
+            "it is for another cluster, or older than a restore, and this machine stays in its own cluster. "
+            f"To move it, stop the agent and empty {data_dir}"
+        )
+    if token.role != identity.grant.role:
+        return f"it is for a {token.role}, and this machine stays a {identity.grant.role}"
+    return ""
 
 
 def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> Census:
@@ -155,11 +188,25 @@ async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token:
             return identity
         causes = "; ".join(f"{server}: {error}" for server, error in failures.items()) or "no server was found"
         is_hopeless = failures and all(isinstance(error, Unfit) for error in failures.values())
+        if not is_hopeless:
+            causes += _port_advice(options)
         if is_hopeless or attempt > options.retry_max > 0:
             break
         log.warn("Cannot enroll yet, trying again", error=causes)
         await sleep(options.retry_interval)
     raise ConfigError(f"cannot enroll at {causes}")
+
+
+def _port_advice(options: Options) -> str:
+    """Explain which port is dialed, if a join address names one of its own."""
+    for text in (*options.retry_join, *options.start_join):
+        port = split(text, Ports().serf_lan)[1]
+        if port.isdecimal() and int(port) != Ports().serf_lan:
+            return (
+                f". The port in {text} is taken as the gossip port, and enrollment uses port {options.ports.server}: "
+                "if the servers have another -server-port, give this agent that flag too"
+            )
+    return ""
 
 
 async def _attempt(

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.app.compose import REMOVED, START_AGAIN, Agent
+from pyconsul_agent.app.compose import CLEAN_STOP, REMOVED, START_AGAIN, Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
 from pyconsul_agent.app.preflight import judge
 from pyconsul_agent.app.reload import Reread
@@ -33,8 +33,6 @@ from pyconsul_agent.telemetry.sinks import StreamSink
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.raft.storage import RaftStorage
 
-CLEAN_STOP = "PYCONSUL_CLEAN_STOP"
-"""A variable. With 1, a signal that ends the agent without a leave gives exit code 0, so that 1 means a failure."""
 LEAVE_TIMEOUT_S = 15.0
 NS = 1_000_000_000
 OLDEST_NS = 1_767_225_600 * NS
@@ -133,6 +131,9 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         tell_address(options, env.environ)
         _warnings(options, log, env.clock.wall_ns())
         judge(options, env.environ)
+        if options.resolved.missing_network and reread is not None:
+            code = START_AGAIN if await _wait_for_network(options, reread, env, signals, logs) else stopped
+            return code
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
             return stopped
         with locating(options.origins):
@@ -147,6 +148,10 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             opened.callback(tasks.start_task(Heap().keep(agent.restored), "heap").cancel)
             opened.callback(tasks.start_task(_import_essentials(options, log), "imports").cancel)
             opened.enter_context(pid_file(options.pid_file, log))
+            if options.enrolled is not None:
+                from pyconsul_agent.app.network import remember_address
+
+                remember_address(options, env, log)
             log.event("agent_running")
             if address := ui_address(options):
                 log.event("web_interface", address=address)
@@ -228,6 +233,16 @@ def _warnings(options: Options, log: Any, wall_ns: int) -> None:
             "ACLs are off: whoever reaches this agent's ports may read and change all keys, services and members. "
             "`agent -init` founds a secured cluster"
         )
+
+
+async def _wait_for_network(
+    options: Options, reread: Reread, env: Env, signals: asyncio.Queue[str], logs: LogStream
+) -> bool:
+    """Wait until an enrolled machine has its address. False when a signal cut it short."""
+    from pyconsul_agent.app.network import wait_for_network
+
+    logs.release()
+    return await _first(_ending(signals), wait_for_network(options, reread, env, logs.logger())) is None
 
 
 async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs: LogStream) -> bool:

@@ -5,12 +5,19 @@ Private, as go-sockaddr of Consul 1.10 sees it: the networks of RFC 6890 that ar
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
+from pyconsul_agent import patterns
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
 
+LOOPBACK = "127.0.0.1"
+BRIDGE_NAME = patterns.pattern(
+    r"docker.*|br-[0-9a-f]{6,}|(?:virbr|lxcbr|lxdbr|incusbr|podman|cni|cni-podman|cbr)\d+|flannel.*|cilium_host|"
+    r"kube-bridge|kube-ipvs0|nomad|weave"
+)
+"""The names that container and virtual machine managers give to the host's end of their own networks."""
 PRIVATE_NETWORKS = tuple(
     ip_network(text)
     for text in (
@@ -41,23 +48,53 @@ def is_private(ip: str) -> bool:
     return isinstance(address, IPv4Address) and any(address in network for network in PRIVATE_NETWORKS)
 
 
-def private_ipv4(addresses: Sequence[InterfaceAddress]) -> str:
-    """The one private IPv4 address of this host. Raises ConfigError with Consul's texts.
+def is_container_bridge(address: InterfaceAddress) -> bool:
+    """Whether the address belongs to a network of this host's containers, which other hosts do not reach."""
+    return not address.is_default_route and BRIDGE_NAME.fullmatch(address.interface) is not None
+
+
+def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], None] = lambda text: None) -> str:
+    """Return the one private IPv4 address of this host. Raises ConfigError, which begins with Consul's text.
 
     Of several, the one on the interface of the default route is taken if there is exactly one (0.5 took the first of
     all, 1.10 refuses). A host without any interface but loopback gets 127.0.0.1.
     """
     outside = [address for address in addresses if not address.is_loopback]
     if not outside:
-        return "127.0.0.1"
-    found = [address for address in outside if is_private(address.ip)]
+        return LOOPBACK
+    private = [address for address in outside if is_private(address.ip)]
+    if not private:
+        raise ConfigError("No private IPv4 address found. Choose an address with -bind")
+    found = [address for address in private if not is_container_bridge(address)]
     if not found:
-        raise ConfigError("No private IPv4 address found")
-    if len(found) > 1:
-        found = [address for address in found if address.is_default_route]
-    if len(found) != 1:
-        raise ConfigError("Multiple private IPv4 addresses found. Please configure one with 'bind' and/or 'advertise'.")
-    return found[0].ip
+        return _despite_bridges(outside, private, warn)
+    on_route = [address for address in found if address.is_default_route]
+    if len(found) > 1 and len(on_route) != 1:
+        raise ConfigError(_ambiguous("private IPv4", [address.ip for address in found]))
+    return (on_route or found)[0].ip
+
+
+def _despite_bridges(
+    outside: Sequence[InterfaceAddress], bridges: Sequence[InterfaceAddress], warn: Callable[[str], None]
+) -> str:
+    """Choose an address on a host whose private addresses all belong to container bridges."""
+    # compat: Consul advertises the bridge, which no other host can reach.
+    for address in outside:
+        if address.is_default_route and isinstance(parse_ip(address.ip), IPv4Address):
+            warn(f"Advertising {address.ip}, the public address of the default route. Choose an address with -bind")
+            return address.ip
+    if len(bridges) > 1:
+        raise ConfigError(_ambiguous("private IPv4", [address.ip for address in bridges]))
+    (bridge,) = bridges
+    warn(f"Advertising {bridge.ip} of {bridge.interface}, which other hosts cannot reach. Choose an address with -bind")
+    return bridge.ip
+
+
+def _ambiguous(kind: str, ips: Sequence[str]) -> str:
+    return (
+        f"Multiple {kind} addresses found. Please configure one with 'bind' and/or 'advertise'. "
+        f"Add -bind with one of {', '.join(ips)}"
+    )
 
 
 def public_ipv6(addresses: Sequence[InterfaceAddress]) -> str:
@@ -68,7 +105,7 @@ def public_ipv6(addresses: Sequence[InterfaceAddress]) -> str:
         if isinstance(ip := parse_ip(address.ip), IPv6Address) and not any(ip in network for network in _NOT_PUBLIC_V6)
     ]
     if not found:
-        raise ConfigError("No public IPv6 address found")
+        raise ConfigError("No public IPv6 address found. Choose an address with -bind")
     if len(found) > 1:
-        raise ConfigError("Multiple public IPv6 addresses found. Please configure one with 'bind' and/or 'advertise'.")
+        raise ConfigError(_ambiguous("public IPv6", found))
     return found[0]

@@ -6,6 +6,7 @@ import posixpath
 from collections.abc import Mapping
 from typing import Any
 
+from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Enrolled, Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.pem import plain_text
@@ -40,6 +41,15 @@ def defaults(role: str) -> Mapping[str, Any]:
         "retry_interval": "5s",
         "ui_config": {"enabled": True},
     }
+
+
+def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
+    """Return the configuration keys that an enrolled machine takes from its enrollment unless others are given."""
+    identity = stored_identity(files, data_dir)
+    if identity is None:
+        return {}
+    trust = identity.grant.trust
+    return {"node_name": identity.name, "datacenter": trust.datacenter, "domain": trust.domain}
 
 
 def stored_identity(files: Files, data_dir: str) -> Identity | None:
@@ -88,7 +98,13 @@ def enrolled(
             )
         if trial and not identity.is_trial:
             raise ConfigError(f"-trial: {data_dir} is that of an enrolled machine: use an empty data directory")
-        return Enrolled(role=identity.grant.role, is_trial=identity.is_trial)
+        return Enrolled(
+            role=identity.grant.role,
+            is_trial=identity.is_trial,
+            address=stored_address(files, data_dir),
+            servers=identity.servers,
+            unused_token=_unused_token(files, environ, token, token_file),
+        )
     is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
     if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
         flag = "-init" if init else "-join-token"
@@ -103,6 +119,14 @@ def enrolled(
     except DecodeError as error:
         reason = error.reason if text and text.strip() else "it is empty"
         raise ConfigError(f"the join token is not valid, {reason}: copy all that `cluster token` prints") from None
+
+
+def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
+    """Return the join token that an enrolled machine is given. Its file may be gone since the first start."""
+    try:
+        return _token_text(files, environ, token, path)
+    except ConfigError:
+        return ""
 
 
 def _token_text(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:

@@ -79,6 +79,8 @@ class Resolved(Record, kw_only=True):
 
     bind: str = "0.0.0.0"  # noqa: S104
     advertise: str = ""
+    missing_network: str = ""
+    """Why an enrolled machine must wait before it can use `advertise`; empty if it need not."""
     advertise_wan: str = ""
     serf_lan_bind: str = ""
     serf_wan_bind: str = ""
@@ -358,6 +360,18 @@ class BackupOptions(Record, kw_only=True):
     path: str = text()
 
 
+class KnownAddress(Record, kw_only=True):
+    """The address that an enrolled machine advertised at its last start."""
+
+    ip: str
+    interface: str = ""
+    prefix_length: int = 0
+    is_bound: bool = False
+    """Whether the agent listened on this address only."""
+    other_interfaces: tuple[str, ...] = ()
+    """The interfaces that had an address too, and were not used."""
+
+
 class Enrolled(Record, kw_only=True):
     """An agent that is enrolled, or is about to be: with `join_token`, or without one by founding a cluster."""
 
@@ -367,6 +381,11 @@ class Enrolled(Record, kw_only=True):
     restore: str = ""
     backup_key_file: str = ""
     is_trial: bool = False
+    address: KnownAddress | None = None
+    servers: tuple[str, ...] = ()
+    """The addresses of the servers that it knew at its last stop."""
+    unused_token: str | None = field(default=None, repr=False)
+    """A join token that was given to a machine that is enrolled already."""
 
 
 class UnixSockets(Record, kw_only=True):

@@ -137,7 +137,7 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
 
 def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files) -> Options:
     """The options once more, on the defaults of the machine's role."""
-    from pyconsul_agent.config.enrolled import defaults, enrolled, refuse_conflicts
+    from pyconsul_agent.config.enrolled import defaults, enrolled, refuse_conflicts, remembered_names
     from pyconsul_agent.config.trial import confined
 
     found = enrolled(
@@ -145,7 +145,10 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
         init=sources.init, token=sources.join_token, token_file=sources.join_token_file, restore=sources.restore,
         trial=sources.trial,
     )  # fmt: skip
-    options = build(merge([defaults(found.role), *parts]), warnings=plain.warnings, dev_mode=plain.dev_mode)
+    merged = merge([defaults(found.role), remembered_names(files, plain.data_dir), *parts])
+    options = build(merged, warnings=plain.warnings, dev_mode=plain.dev_mode)
+    if found.address is not None and "bind_addr" in merged:
+        found = replace(found, address=replace(found.address, is_bound=False))
     refuse_conflicts(options, found.role)
     found = replace(found, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
     return replace(confined(options) if found.is_trial else options, enrolled=found)

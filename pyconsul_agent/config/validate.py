@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
@@ -211,6 +211,22 @@ class _Expander:
         return found[0]
 
 
+def _own_address(
+    options: Options, bind: str, interfaces: Sequence[InterfaceAddress], warn: Callable[[str], None]
+) -> tuple[str, str, str]:
+    """Choose the addresses of an agent that is given none: `bind`, `advertise` and `missing_network`."""
+    if options.enrolled is not None:
+        from pyconsul_agent.config.known_address import choose_for_enrolled
+
+        address, missing_network = choose_for_enrolled(options, interfaces, bind)
+        if address:
+            known = options.enrolled.address
+            return address if known is not None and known.is_bound else bind, address, missing_network
+    if ":" in bind:
+        return bind, public_ipv6(interfaces), ""
+    return bind, private_ipv4(interfaces, warn), ""
+
+
 def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _Expander(interfaces)
     single, listeners = expander.single, expander.listeners
@@ -219,10 +235,11 @@ def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Opti
     own_lan = options.advertise_addr_ipv6 if family == "ipv6" else options.advertise_addr_ipv4
     own_wan = options.advertise_addr_wan_ipv6 if family == "ipv6" else options.advertise_addr_wan_ipv4
     advertise = single("advertise_addr", options.advertise_addr, single(f"advertise_addr_{family}", own_lan, bind))
+    missing_network = ""
     if advertise in ANY_ADDRESSES:
         if options.advertise_addr:
             raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]")
-        advertise = public_ipv6(interfaces) if family == "ipv6" else private_ipv4(interfaces)
+        bind, advertise, missing_network = _own_address(options, bind, interfaces, expander.warnings.append)
     advertise_wan = single(
         "advertise_addr_wan",
         options.advertise_addr_wan,
@@ -235,6 +252,7 @@ def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Opti
     resolved = Resolved(
         bind=bind,
         advertise=advertise,
+        missing_network=missing_network,
         advertise_wan=advertise_wan,
         serf_lan_bind=single("serf_lan", options.serf_lan, bind),
         serf_wan_bind=single("serf_wan", options.serf_wan, bind),

@@ -13,6 +13,8 @@ from pyconsul_agent.record import Record, field
 FINGERPRINT_BYTES, SECRET_BYTES, CHECKSUM_BYTES = 32, 24, 4
 BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
 ID_CHARACTERS = 12
+QUOTES = "\"'"
+"""Docker's --env-file, among others, passes the quotes around a value on."""
 FORM = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
 BODY = patterns.pattern(r"[a-z2-7]*")
 
@@ -33,7 +35,7 @@ class JoinToken(Record):
 
 def parse_join_token(text: str) -> JoinToken:
     """Raises DecodeError, which never quotes the text."""
-    text = text.strip()
+    text = text.strip().strip(QUOTES).strip()
     if (found := FORM.fullmatch(text)) is None:
         raise DecodeError("it does not begin with PYC1-server- or PYC1-client-")
     role, body = found.groups()

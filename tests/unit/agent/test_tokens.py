@@ -77,6 +77,12 @@ def test_a_token_that_cannot_be_kept_is_not_used(tmp_path):
     assert own.default == "configured"
 
 
+@pytest.mark.parametrize("text", ["", " \r\n"])
+def test_an_empty_file_holds_no_tokens(tmp_path, text):
+    (tmp_path / NAME).write_text(text)
+    assert kept_tokens(RealFiles(), str(tmp_path)) == {}
+
+
 @pytest.mark.parametrize("text", ["{", "[]", '{"default": 1}', "[" * 10_000])
 def test_a_broken_file_stops_the_agent_and_shows_no_secret(tmp_path, text):
     (tmp_path / NAME).write_text(text)

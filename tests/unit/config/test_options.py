@@ -256,7 +256,7 @@ def test_private_address_rule():
     assert private_ipv4([LOOPBACK]) == "127.0.0.1"
     assert private_ipv4([LOOPBACK, ETH0]) == "172.17.0.2"
     assert private_ipv4([LOOPBACK, ETH1, ETH0, PUBLIC]) == "172.17.0.2", "the default route decides"
-    with pytest.raises(ConfigError, match=r"^No private IPv4 address found$"):
+    with pytest.raises(ConfigError, match=r"^No private IPv4 address found\. .* -bind$"):
         private_ipv4([LOOPBACK, PUBLIC])
     with pytest.raises(ConfigError, match=r"^Multiple private IPv4 addresses found\. Please configure one with"):
         private_ipv4([ETH1, InterfaceAddress("eth3", "10.2.0.2", is_loopback=False)])

@@ -1,0 +1,120 @@
+"""The address that an enrolled machine used at its last start, and how the next start finds it again.
+
+It is stored next to `enrollment.json`, in which release 0.3.0 accepts no further field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import ip_address, ip_network
+
+import msgspec
+
+from pyconsul_agent.config.addresses import LOOPBACK, is_container_bridge, is_private, parse_ip
+from pyconsul_agent.config.options import KnownAddress, Options
+from pyconsul_agent.env.base import Files, InterfaceAddress
+from pyconsul_agent.hostport import split
+
+ADDRESS_FILE = "enrollment.address"
+FILE_BYTES_MAX = 64 * 1024
+
+
+def stored_address(files: Files, data_dir: str) -> KnownAddress | None:
+    """Read the stored address. A missing or damaged file gives None, and the next start replaces it."""
+    try:
+        data = files.read(f"{data_dir}/{ADDRESS_FILE}", bytes_max=FILE_BYTES_MAX)
+        known = msgspec.json.decode(data, type=KnownAddress)
+        ip_network((known.ip, known.prefix_length), strict=False)
+    except (OSError, ValueError, msgspec.DecodeError):
+        return None
+    return known
+
+
+def store_address(files: Files, options: Options, interfaces: Sequence[InterfaceAddress]) -> None:
+    """Store the address in use, or forget the earlier one if this address is not worth remembering. Raises OSError."""
+    path = f"{options.data_dir}/{ADDRESS_FILE}"
+    known = _describe(options, interfaces)
+    if known is None:
+        if files.exists(path):
+            files.remove(path)
+    elif known != stored_address(files, options.data_dir):
+        files.write_atomic(path, msgspec.json.encode(known) + b"\n")
+
+
+def _describe(options: Options, interfaces: Sequence[InterfaceAddress]) -> KnownAddress | None:
+    """Describe the advertised address. One that is not on this host, as behind NAT, would be wrong on a moved disk."""
+    ip = options.resolved.advertise
+    is_bound = options.resolved.bind == ip
+    if _is_loopback(ip):
+        return KnownAddress(ip=ip, is_bound=True) if is_bound else None
+    for own in interfaces:
+        if own.ip == ip:
+            others = {each.interface for each in _usable(interfaces, ip) if not is_container_bridge(each)}
+            return KnownAddress(
+                ip=ip,
+                interface=own.interface,
+                prefix_length=own.prefix_length,
+                is_bound=is_bound,
+                other_interfaces=tuple(sorted(others - {own.interface})),
+            )
+    return None
+
+
+def found_again(known: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> str:
+    """Return the host's present address on the network of `known`, or "" while that network is missing.
+
+    The address itself comes first, then another one in its subnet, then one on its interface (a new lease, or a moved
+    disk). Last comes the default route, in case the interface was renamed too. An interface that the machine had
+    before and did not use is never taken: the public network of a host may be up long before its private one.
+    """
+    usable = _usable(interfaces, known.ip)
+    if any(each.ip == known.ip for each in usable):
+        return known.ip
+    usable = [each for each in usable if not is_container_bridge(each)]
+    subnet = ip_network((known.ip, known.prefix_length), strict=False)
+    in_subnet = [each for each in usable if known.prefix_length and ip_address(each.ip) in subnet]
+    on_interface = [each for each in usable if each.interface == known.interface]
+    on_new_route = [each for each in usable if each.is_default_route and each.interface not in known.other_interfaces]
+    for each in (*in_subnet, *on_interface, *on_new_route):
+        if is_private(each.ip) == is_private(known.ip):
+            return each.ip
+    return ""
+
+
+def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress], any_address: str) -> tuple[str, str]:
+    """Return the address of an enrolled machine that is given none, and what it must wait for, if anything.
+
+    The address is "" if the usual rule applies. `any_address` is the bind address, which determines the family.
+    """
+    assert options.enrolled is not None
+    known = options.enrolled.address
+    if known is not None and not _is_loopback(known.ip):
+        if (":" in known.ip) != (":" in any_address) and not known.is_bound:
+            return "", ""
+        if found := found_again(known, interfaces):
+            return found, ""
+        return known.ip, f"this machine had the address {known.ip} on {known.interface}, and that network is not up"
+    if any(not is_container_bridge(each) for each in _usable(interfaces, any_address)):
+        return "", ""
+    if known is not None:
+        return known.ip, ""
+    peers = (*options.enrolled.servers, *options.retry_join, *options.start_join)
+    if any(not _is_loopback(split(peer, 0)[0]) for peer in peers):
+        return LOOPBACK, "this machine has no address at which its cluster can reach it"
+    return "", ""
+
+
+def _usable(interfaces: Sequence[InterfaceAddress], like: str) -> list[InterfaceAddress]:
+    """Return the addresses of the family of `like`, without those that a host has even without a network."""
+    usable = []
+    for each in interfaces:
+        ip = parse_ip(each.ip)
+        is_same_family = (":" in each.ip) == (":" in like)
+        if ip is not None and is_same_family and (each.ip == like or not (each.is_loopback or ip.is_link_local)):
+            usable.append(each)
+    return usable
+
+
+def _is_loopback(host: str) -> bool:
+    ip = parse_ip(host)
+    return host == "localhost" or (ip is not None and ip.is_loopback)

@@ -1,0 +1,126 @@
+"""Which address and names an enrolled machine starts with after its host has changed."""
+
+import pytest
+
+from pyconsul_agent.config.addresses import private_ipv4
+from pyconsul_agent.config.configure import configure
+from pyconsul_agent.config.known_address import ADDRESS_FILE, store_address
+from pyconsul_agent.config.sources import Sources
+from pyconsul_agent.env.base import InterfaceAddress
+from pyconsul_agent.env.real import RealFiles
+from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.structs.enrollment import Authority, Grant, Identity, Trust
+from pyconsul_agent.wire.enrollment import encode_identity
+from pyconsul_agent.wire.join_token import JoinToken
+
+TOKEN = JoinToken("client", "ab" * 32, bytes(24)).text()
+
+
+def host(text):
+    """Parse `eth0=10.0.0.1* eth1=...`. The star marks the default route."""
+    found = [InterfaceAddress("lo", "127.0.0.1", is_loopback=True, prefix_length=8)]
+    for word in text.split():
+        name, _, ip = word.rstrip("*").partition("=")
+        found.append(InterfaceAddress(name, ip, False, is_default_route=word.endswith("*"), prefix_length=24))
+    return found
+
+
+def enroll(directory, servers=()):
+    trust = Trust(datacenter="east", domain="corp", authorities=(Authority(),), gossip_keys=("00" * 32,))
+    identity = Identity(name="db1", grant=Grant(role="client", trust=trust), servers=servers)
+    (directory / "enrollment.json").write_bytes(encode_identity(identity)[0])
+
+
+def start(directory, interfaces, join_token=None, **flags):
+    """Return the options of a start, which stores its address unless it must wait."""
+    sources = Sources(flags={"data_dir": str(directory), **flags}, join_token=join_token)
+    options = configure(sources, files=RealFiles(), interfaces=host(interfaces), hostname="renamed")
+    if not options.resolved.missing_network:
+        store_address(RealFiles(), options, host(interfaces))
+    return options
+
+
+def test_names_come_from_the_enrollment_unless_they_are_given(tmp_path):
+    enroll(tmp_path)
+    options = start(tmp_path, "")
+    assert (options.node_name, options.datacenter, options.domain) == ("db1", "east", "corp.")
+    assert start(tmp_path, "", node_name="other").node_name == "other"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        pytest.param("eth0=10.0.0.5", "br0=192.168.9.1 eth0=10.0.0.5", "10.0.0.5", id="a new bridge"),
+        pytest.param("eth0=10.0.0.5*", "tun0=10.8.0.2* eth0=10.0.0.5", "10.0.0.5", id="a VPN takes the route"),
+        pytest.param("eth0=10.0.0.5", "eth0=10.0.0.99 eth0=10.0.0.5", "10.0.0.5", id="a floating address"),
+        pytest.param("eth0=10.0.0.5", "eth0=10.3.0.6 br0=192.168.9.1", "10.3.0.6", id="a new lease"),
+        pytest.param("eth0=10.0.0.5", "eth0=10.9.0.2 eth1=10.0.0.6", "10.0.0.6", id="swapped interfaces"),
+        pytest.param("eth0=10.0.0.5*", "ens3=10.3.0.6*", "10.3.0.6", id="a moved disk"),
+        pytest.param("eth0=10.0.0.5", "", None, id="no network"),
+        pytest.param("eth0=10.0.0.5", "eth0=fe80::1 eth0=169.254.3.3", None, id="no lease yet"),
+        pytest.param("eth0=10.0.0.5", "docker0=172.17.0.1", None, id="only Docker"),
+        pytest.param("eth0=203.0.113.5* wg0=10.0.0.5", "eth0=203.0.113.5*", None, id="only the public network"),
+    ],
+)
+def test_a_machine_finds_its_network_again_or_waits(tmp_path, before, after, expected):
+    enroll(tmp_path)
+    start(tmp_path, before)
+    resolved = start(tmp_path, after).resolved
+    assert (None if resolved.missing_network else resolved.advertise) == expected
+
+
+def test_a_bound_address_is_remembered_until_another_is_given(tmp_path):
+    enroll(tmp_path)
+    both = "eth0=192.168.1.5* eth1=10.0.0.5"
+    start(tmp_path, both, bind_addr="10.0.0.5")
+    assert "10.0.0.5 on eth1" in start(tmp_path, "eth0=192.168.1.5*").resolved.missing_network
+    assert start(tmp_path, both).resolved.bind == "10.0.0.5"
+    resolved = start(tmp_path, both, bind_addr="0.0.0.0").resolved
+    assert (resolved.bind, resolved.advertise) == ("0.0.0.0", "10.0.0.5")
+    assert start(tmp_path, both, bind_addr="192.168.1.5").resolved.advertise == "192.168.1.5"
+
+
+@pytest.mark.parametrize("flags", [{}, {"bind_addr": "127.0.0.2"}, {"advertise_addr": "203.0.113.5"}])
+def test_loopback_and_foreign_addresses_do_not_stick(tmp_path, flags):
+    enroll(tmp_path)
+    start(tmp_path, "", **flags)
+    assert start(tmp_path, "eth0=10.0.0.5").resolved.advertise == "10.0.0.5"
+
+
+@pytest.mark.parametrize("stored", ["", "[]", '{"ip": "x"}'])
+def test_without_a_stored_address_a_machine_waits_if_its_servers_are_elsewhere(tmp_path, stored):
+    enroll(tmp_path, servers=("10.0.0.1:8300",))
+    (tmp_path / ADDRESS_FILE).write_text(stored)
+    assert start(tmp_path, "docker0=172.17.0.1").resolved.missing_network
+    assert start(tmp_path, "docker0=172.17.0.1 eth0=10.0.0.5").resolved.advertise == "10.0.0.5"
+
+
+@pytest.mark.parametrize(("server", "waits"), [("10.0.0.1", True), ("s1.example", True), ("127.0.0.1:9301", False)])
+def test_a_first_start_waits_for_a_network_that_leads_to_its_server(tmp_path, server, waits):
+    assert bool(start(tmp_path, "", TOKEN, retry_join=[server]).resolved.missing_network) == waits
+
+
+@pytest.mark.parametrize("quote", "\"'")
+def test_a_join_token_may_be_quoted(tmp_path, quote):
+    assert start(tmp_path, "", f"{quote}{TOKEN}{quote}\r\n").enrolled.role == "client"
+
+
+@pytest.mark.parametrize(
+    ("interfaces", "expected", "warns"),
+    [
+        ("docker0=172.17.0.1 eth0=203.0.113.5*", "203.0.113.5", True),
+        ("docker0=172.17.0.1 br-0a1b2c3d4e5f=172.18.0.1 virbr0=192.168.122.1 eth0=10.0.0.5", "10.0.0.5", False),
+        ("docker0=172.17.0.1 eth0=203.0.113.5* eth1=10.0.0.5", "10.0.0.5", False),
+        ("docker0=172.17.0.1 br0=10.0.0.5*", "10.0.0.5", False),
+        ("docker0=172.17.0.1", "172.17.0.1", True),
+    ],
+)
+def test_a_container_bridge_is_the_last_choice(interfaces, expected, warns):
+    warnings = []
+    assert private_ipv4(host(interfaces), warnings.append) == expected
+    assert ["-bind" in warning for warning in warnings] == [True] * warns
+
+
+def test_an_ambiguous_host_is_told_its_choices():
+    with pytest.raises(ConfigError, match=r"-bind with one of 10\.0\.0\.5, 10\.1\.0\.5$"):
+        private_ipv4(host("eth0=10.0.0.5 eth1=10.1.0.5 docker0=172.17.0.1"))
