@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.app.backup_s3 import bucket_settings, copies_backups
 from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.s3_bucket import S3Bucket
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.backup_copies import Destination
 from pyconsul_agent.server.enrollment.backup_retention import Retention
 from pyconsul_agent.server.enrollment.backups import Backups
 
 
 def make_backups(options: Options, core: Core, identity_store: IdentityStore) -> Backups:
-    """Return the backups of a server. Nothing runs yet."""
+    """Return the backups of a server. Nothing runs yet. Raises ConfigError."""
     backup = options.backup
     path = backup.path or f"{options.data_dir}/backups"
     retention = Retention(retain=backup.retain, interval_s=backup.interval)
-    return Backups(core, identity_store, path=path, retention=retention)
+    destination = None
+    if copies_backups(options):
+        bucket = S3Bucket(core.env.process, core.env.environ, bucket_settings(options, core.env.files))
+        destination = Destination(bucket, prunes=backup.s3.prune)
+    return Backups(core, identity_store, path=path, retention=retention, destination=destination)

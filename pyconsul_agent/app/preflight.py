@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.persist import checked_node_id
 from pyconsul_agent.agent.watches import parse_watches
+from pyconsul_agent.app.backup_s3 import ca_file_problem, check_s3
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
 from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.files import socket_owner
@@ -40,6 +41,7 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
         if problem := port_problem(options.services, (options.ports.sidecar_min_port, options.ports.sidecar_max_port)):
             raise ConfigError(problem)
         cloud_warnings(options)
+        check_s3(options)
         if options.enable_syslog and options.syslog_facility.upper() not in FACILITIES:
             raise ConfigError(f"syslog_facility: invalid syslog facility: {options.syslog_facility}")
 
@@ -51,6 +53,8 @@ def warnings_of_start(options: Options, env: Env) -> list[str]:
     start or another machine may mend is only a warning.
     """
     warnings = [*without_effect(options), *cloud_warnings(options), missing_servers(options)]
+    if problem := ca_file_problem(options, env.files):
+        warnings.append(f"{problem}: {NO_START}")
     with locating(options.origins):
         if env.files.is_file(options.data_dir):
             raise ConfigError(f'data_dir "{options.data_dir}" is not a directory')

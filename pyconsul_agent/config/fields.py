@@ -39,6 +39,12 @@ def text(default: str = "", **more: Unpack[FieldOptions]) -> str:
     return _option("text", default, more)  # type: ignore[no-any-return]
 
 
+def secret(**more: Unpack[FieldOptions]) -> str:
+    """Declare a string that no `repr` shows."""
+    declared: str = field(default="", metadata={"kind": "text", "key": "", **more}, repr=False)
+    return declared
+
+
 def flag(default: bool = False, **more: Unpack[FieldOptions]) -> bool:
     """A boolean."""
     return _option("flag", default, more)  # type: ignore[no-any-return]

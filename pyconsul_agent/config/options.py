@@ -22,6 +22,7 @@ from pyconsul_agent.config.fields import (
     integer,
     number,
     optional_integer,
+    secret,
     section,
     text,
     text_map,
@@ -352,12 +353,28 @@ class EnrollmentOptions(Record, kw_only=True):
     ca_copy: str = text()
 
 
+class S3Options(Record, kw_only=True):
+    """`backup.s3`: the bucket that gets a copy of each backup."""
+
+    bucket: str = text()
+    prefix: str = text()
+    region: str = text()
+    endpoint: str = text()
+    path_style: bool | None = tristate()
+    ca_file: str = text()
+    access_key_id: str = secret()
+    secret_access_key: str = secret()
+    session_token: str = secret()
+    prune: bool = flag(True)
+
+
 class BackupOptions(Record, kw_only=True):
     """`backup`: what each server of an enrolled cluster saves."""
 
     interval: float = duration(HOUR_S)
     retain: int | None = optional_integer()
     path: str = text()
+    s3: S3Options = section(S3Options())
 
 
 class KnownAddress(Record, kw_only=True):

@@ -94,6 +94,8 @@ class BackupStatus(Record, kw_only=True):
     age_s: float | None = None
     is_overdue: bool = False
     failure: str = ""
+    copy_problem: str = ""
+    """Why the copies in S3 fail or are overdue."""
 
 
 class ServerObservations(Record, kw_only=True):

@@ -110,6 +110,7 @@ KINDS: Mapping[str, Kind] = {
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
+    "backup-copy-failing": Kind("Check backup.s3, the credentials and the store. Local backups continue meanwhile."),
     "log-set-aside": Kind("Check that disk and the kernel's log. When the server has caught up, delete the directory."),
     "data-set-aside": Kind("Take what you need from it, as the manual's page on restoring says, and delete it."),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),

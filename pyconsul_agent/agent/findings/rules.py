@@ -201,6 +201,9 @@ def _backups(seen: Observations) -> Iterator[Fault]:
         yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and saving one fails ({failure}).")
     elif seen.backups.is_overdue:
         yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
+    if seen.backups.copy_problem:
+        summary = f"It cannot update its backups in S3 ({seen.backups.copy_problem})."
+        yield Fault("backup-copy-failing", WARNING, seen.node, summary)
     if seen.is_trial:
         yield Fault("trial", WARNING, seen.node, "This is a trial of a restore. It contacts and admits no machine.")
     for folder in seen.set_aside[:LISTED_MAX]:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
+from pyconsul_agent.env.base import Files
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
 from pyconsul_agent.server.enrollment.backup_retention import Retention
@@ -14,7 +15,7 @@ from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import write_archive
 
 STEPS_AT_ONCE = 16
-BEFORE_RESTORE_KEPT = 5
+BEFORE_RESTORE_RETENTION = Retention(retain=5)
 
 
 class BackupWriter:
@@ -66,6 +67,10 @@ async def save_before_restore(core: Core, directory: str, owner: str, *, public_
     These files have their own names and retention, so that regular backups do not displace them. They may use the
     disk's reserve, since a restore is often urgent.
     """
-    extension = "snap" if public_key is None else "backup"
-    folder = BackupFolder(core.env.files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)
-    return await BackupWriter(core, folder, Retention(retain=BEFORE_RESTORE_KEPT)).save(public_key)
+    folder = before_restore_folder(core.env.files, directory, owner, "snap" if public_key is None else "backup")
+    return await BackupWriter(core, folder, BEFORE_RESTORE_RETENTION).save(public_key)
+
+
+def before_restore_folder(files: Files, directory: str, owner: str, extension: str) -> BackupFolder:
+    """Return the folder of the backups that precede restores."""
+    return BackupFolder(files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)

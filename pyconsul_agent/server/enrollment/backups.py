@@ -10,10 +10,16 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, StorageError, reason_of
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.backup_copies import BackupCopies, Destination, Series
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder, pieces_of
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeys
 from pyconsul_agent.server.enrollment.backup_retention import Retention
-from pyconsul_agent.server.enrollment.backup_writer import BackupWriter, save_before_restore
+from pyconsul_agent.server.enrollment.backup_writer import (
+    BEFORE_RESTORE_RETENTION,
+    BackupWriter,
+    before_restore_folder,
+    save_before_restore,
+)
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.observations import BackupStatus
@@ -29,7 +35,15 @@ CATCH_UP_S_MAX, CATCH_UP_LOOK_S = 10.0, 0.05
 class Backups:
     """Saves into the directory `path`. With an interval of 0 it only keeps the key's files."""
 
-    def __init__(self, core: Core, identity_store: IdentityStore, *, path: str, retention: Retention) -> None:
+    def __init__(
+        self,
+        core: Core,
+        identity_store: IdentityStore,
+        *,
+        path: str,
+        retention: Retention,
+        destination: Destination | None,
+    ) -> None:
         env, trust = core.env, identity_store.trust
         self.keys = BackupKeys(core, identity_store)
         self._core = core
@@ -49,24 +63,48 @@ class Backups:
         self._generation = 0
         """Of the trust in the newest backup."""
         self._failure = ""
+        self._copies: BackupCopies | None = None
+        if destination is not None:
+            before_restore = before_restore_folder(env.files, path, self._owner, "backup")
+            self._copies = BackupCopies(
+                core,
+                destination,
+                owner=self._owner,
+                regular=Series(self._folder, retention),
+                before_restore=Series(before_restore, BEFORE_RESTORE_RETENTION),
+                is_intact=self._is_intact,
+            )
 
     def status(self) -> BackupStatus:
         """For the findings."""
         age_s = None if self._saved_at is None else self._now() - self._saved_at
         is_watched = self._interval_s > 0 and self._now() - self._began > GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
-        return BackupStatus(age_s=age_s, is_overdue=is_overdue, failure=self._failure or self.keys.failure)
+        return BackupStatus(
+            age_s=age_s,
+            is_overdue=is_overdue,
+            failure=self._failure or self.keys.failure,
+            copy_problem=self._copies.problem if self._copies else "",
+        )
 
     async def run(self) -> None:
         """Keep the key's files and save backups, until cancelled."""
         duties = [self.keys.follow()]
         if self._interval_s:
             duties.append(self._save_regularly())
+        if self._copies is not None:
+            duties.append(self._copies.run())
         await together(*duties)
 
     async def save_before_restore(self) -> str:
         """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError."""
-        return await save_before_restore(self._core, self._path, self._owner, public_key=self._public_key())
+        path = await save_before_restore(self._core, self._path, self._owner, public_key=self._public_key())
+        self._request_copy()
+        return path
+
+    def _request_copy(self) -> None:
+        if self._copies is not None:
+            self._copies.request()
 
     async def _save_regularly(self) -> None:
         failures = 0
@@ -115,8 +153,13 @@ class Backups:
         """Continue from the newest backup of an earlier run if it is intact, so that restarts save no further ones."""
         now, generation = self._identity_store.now, self._identity_store.trust.generation
         times = await self._core.env.blocking(lambda: self._folder.times(now))
-        if times and times[-1] <= now and await self._is_intact(self._folder.path_at(times[-1])):
-            self._saved_at = self._now() - (now - times[-1])
+        if times and times[-1] <= now:
+            path = self._folder.path_at(times[-1])
+            if await self._is_intact(path):
+                self._saved_at = self._now() - (now - times[-1])
+                self._request_copy()
+            else:
+                self._log.warn("the newest backup cannot be verified", path=path)
         self._generation = generation
 
     async def _is_intact(self, path: str) -> bool:
@@ -126,7 +169,6 @@ class Backups:
                 return False  # it has no checksum
             await self._writer.carry_out(without_checksum(pieces_of(env.files, path)))
         except (OSError, DecodeError):
-            self._log.warn("the newest backup cannot be verified", path=path)
             return False
         return True
 
@@ -152,3 +194,4 @@ class Backups:
         began, generation = self._now(), self._rows.trust().generation
         await self._writer.save(self._public_key())
         self._saved_at, self._generation, self._failure = began, generation, ""
+        self._request_copy()

@@ -174,6 +174,12 @@ ELSEWHERE = {
     "backup.interval": ("tests/sim/test_backups.py", "def test_an_interval_of_0_switches_backups_off"),
     "backup.path": ("tests/sim/test_backups.py", "def test_backups_go_to_the_folder_that_is_configured"),
     "backup.retain": ("tests/sim/test_backups.py", "def test_a_failing_disk_is_named"),
+    **{
+        key: ("tests/integration/test_backup_s3.py", "def test_every_setting_reaches_the_store")
+        for key in TABLE
+        if key.startswith("backup.s3.")
+    },
+    "backup.s3.prune": ("tests/sim/test_backup_copies.py", "def test_without_pruning"),
     "enrollment.certificate_ttl": ("tests/sim/test_enrollment_renewal.py", "def test_certificates_are_renewed"),
     "external_checks.failures_before_critical": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
     "external_checks.success_before_passing": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),

@@ -1,0 +1,66 @@
+"""An S3 bucket, reached through child processes that run `s3_program`. Cancelling a call kills its process."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pyconsul_agent.env.base import Process
+from pyconsul_agent.errors import NetError
+
+OPERATION_S = 120.0
+SLOWEST_BYTES_PER_S = 64 * 1024
+"""A copy gets additional time for its size at this rate."""
+OUTPUT_BYTES_MAX = 1024 * 1024
+START = "import sys; sys.path.insert(0, sys.argv[1]); from pyconsul_agent.env.s3_program import main; sys.exit(main())"
+
+
+class S3Bucket:
+    """Every method raises NetError with the cause and the fix. `settings` are those of `backup.s3`."""
+
+    def __init__(self, process: Process, environ: Mapping[str, str], settings: Mapping[str, Any]) -> None:
+        self._process = process
+        self._environ = environ
+        self._settings = settings
+
+    def url_of(self, name: str) -> str:
+        """Return the `s3://` address of an object."""
+        return f"s3://{self._settings['bucket']}/{self._settings['prefix']}{name}"
+
+    async def sizes(self, containing: str, wanted: Sequence[str]) -> dict[str, int]:
+        """Return the sizes of the objects whose names contain a text. Of very many: the last, and the wanted ones."""
+        return dict(await self._run("sizes", OPERATION_S, containing=containing, wanted=wanted))
+
+    async def copy(self, path: str, size: int, *, exists: bool) -> None:
+        """Upload a file under its name and read it back. If the object `exists` and is equal, upload nothing."""
+        await self._run("copy", OPERATION_S + size / SLOWEST_BYTES_PER_S, path=path, exists=exists)
+
+    async def delete(self, names: Sequence[str]) -> None:
+        """Delete objects."""
+        await self._run("delete", OPERATION_S, names=names)
+
+    async def _run(self, operation: str, timeout_s: float, **arguments: object) -> Any:
+        """Run the program. Secrets reach it on its standard input, which other users cannot read."""
+        request = {"operation": operation, "settings": self._settings, "arguments": arguments}
+        try:
+            result = await self._process.run(
+                [sys.executable, "-P", "-c", START, str(Path(__file__).parents[2])],
+                timeout_s=timeout_s,
+                output_bytes_max=OUTPUT_BYTES_MAX,
+                environment=dict(self._environ),
+                stdin=json.dumps(request).encode(),
+            )
+        except OSError as error:
+            raise NetError(f"cannot start {sys.executable}: {error.strerror or error}") from None
+        if result.timed_out:
+            raise NetError(f"the store did not finish within {timeout_s:.0f}s: check the network and the store")
+        last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # warnings come before it
+        if result.exit_code != 0:
+            raise NetError(last_line or f"the copying process exited with code {result.exit_code}")
+        try:
+            return json.loads(last_line)
+        except ValueError:
+            raise NetError("the copying process printed no result: reinstall the extra 'aws'") from None

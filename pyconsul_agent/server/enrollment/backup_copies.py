@@ -1,0 +1,160 @@
+"""Keeps verified copies of one server's backups in an S3 bucket.
+
+Each round compares the directory with the bucket, so a restart or an outage of the store needs no stored queue. A
+server writes and deletes only names that have its own node and cluster. Servers therefore need no coordination, and
+it does not matter which of them leads.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.s3_bucket import S3Bucket
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import NetError, reason_of
+from pyconsul_agent.record import Record
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
+from pyconsul_agent.server.enrollment.backup_retention import Retention, oldest_first
+
+RETRY_S, RETRY_S_MAX = 5.0, 120.0
+OVERDUE_S_MIN, OVERDUE_S_MAX = 60.0, 900.0
+"""A copy is overdue after one interval of the backups, within these limits."""
+
+
+class Destination(Record):
+    """Where copies go, and whether the server deletes the expired ones."""
+
+    bucket: S3Bucket
+    prunes: bool
+
+
+class Series(Record):
+    """Backups that share a file name ending and a retention."""
+
+    folder: BackupFolder
+    retention: Retention
+
+
+class BackupCopies:
+    """Copies the backups whose names contain `owner`. `is_intact` checks a local file."""
+
+    def __init__(
+        self,
+        core: Core,
+        destination: Destination,
+        *,
+        owner: str,
+        regular: Series,
+        before_restore: Series,
+        is_intact: Callable[[str], Awaitable[bool]],
+    ) -> None:
+        self._core = core
+        self._bucket = destination.bucket
+        self._prunes = destination.prunes
+        self._owner = owner
+        self._regular = regular
+        self._before_restore = before_restore
+        self._is_intact = is_intact
+        self._log = core.log.named("backup")
+        self._worker = core.env.blocking.worker("backup-copies")
+        self._overdue_s = min(max(regular.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
+        self._saves = Notifier()
+        self._waiting_since: float | None = None
+        self._failure = ""
+        self._unverified: set[str] = set()
+        """Names whose upload has begun, and that have not been read back."""
+        self._has_verified = False
+
+    @property
+    def problem(self) -> str:
+        """Why copies fail or are overdue, with the fix. Empty if they are up to date."""
+        if self._failure or self._waiting_since is None:
+            return self._failure
+        if self._core.env.clock.monotonic() - self._waiting_since > self._overdue_s:
+            return f"a copy is overdue by more than {self._overdue_s:.0f}s: check the network and the store"
+        return ""
+
+    def request(self) -> None:
+        """Note that the directory has a backup that the bucket may lack."""
+        if self._waiting_since is None:
+            self._waiting_since = self._core.env.clock.monotonic()
+        self._saves.notify()
+
+    async def run(self) -> None:
+        """Copy after each request, and retry after failures, until cancelled."""
+        copied = failures = 0
+        while True:
+            await self._saves.after(copied)
+            requested = self._saves.version
+            try:
+                await self._round()
+            except (NetError, OSError) as error:
+                failure = str(error) if isinstance(error, NetError) else reason_of(error)
+                if failure != self._failure:
+                    self._log.error("cannot update the copies in S3, trying again", error=failure)
+                self._failure = failure
+                await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
+                failures += 1
+            else:
+                copied, failures, self._failure = requested, 0, ""
+                is_current = copied == self._saves.version
+                self._waiting_since = None if is_current else self._core.env.clock.monotonic()
+
+    async def _round(self) -> None:
+        """Copy what the bucket lacks, and only then delete what has expired there."""
+        now = self._core.agreed_time.estimate_s()
+        both = (self._regular, self._before_restore)
+        local = [await self._worker(partial(self._local_sizes, series.folder, now)) for series in both]
+        wanted = [name for sizes in local for name in sizes]
+        self._unverified.intersection_update(wanted)
+        stored = await self._bucket.sizes(self._owner, wanted)
+        for series, sizes in zip(both, local, strict=True):
+            stored |= await self._copy_missing(series, sizes, stored, now)
+        if expired := [name for series in both for name in self._expired(series, list(stored), now)]:
+            await self._bucket.delete(expired)
+
+    async def _copy_missing(
+        self, series: Series, local: Mapping[str, int], stored: Mapping[str, int], now: int
+    ) -> dict[str, int]:
+        """Copy the backups of a series, the newest first. Return the sizes of the new copies."""
+        folder, copied = series.folder, {}
+        expired = self._expired(series, list({**stored, **local}), now)
+        times = oldest_first(folder.times_in(local), now)
+        for time in reversed(times):
+            name, path = folder.name_at(time), folder.path_at(time)
+            is_newest = series is self._regular and time == times[-1]
+            # The previous run of this agent may have stopped between an upload and its verification.
+            is_doubtful = name in self._unverified or (is_newest and not self._has_verified)
+            if name in expired or (stored.get(name) == local[name] and not is_doubtful):
+                continue
+            if not await self._is_intact(path):  # it must not replace a good copy
+                if is_newest:
+                    raise OSError(errno.EIO, "it is damaged or unreadable: check that disk", path)
+                self._log.warn("a backup is not copied, since it cannot be verified", path=path)
+                continue
+            self._unverified.add(name)
+            await self._bucket.copy(path, local[name], exists=name in stored)
+            self._unverified.remove(name)
+            self._has_verified |= is_newest
+            copied[name] = local[name]
+            self._log.info("backup copied and verified", url=self._bucket.url_of(name))
+        return copied
+
+    def _expired(self, series: Series, names: Sequence[str], now: int) -> list[str]:
+        if not self._prunes:
+            return []
+        folder = series.folder
+        return [folder.name_at(time) for time in series.retention.expired(folder.times_in(names), now)]
+
+    def _local_sizes(self, folder: BackupFolder, now: int) -> dict[str, int]:
+        sizes = {}
+        for time in folder.times(now):
+            with suppress(FileNotFoundError):  # it has just expired
+                sizes[folder.name_at(time)] = self._core.env.files.size(folder.path_at(time))
+        return sizes

@@ -1,0 +1,174 @@
+"""Servers copy their backups to a bucket. A dictionary stands in for the copying process and the store."""
+
+import asyncio
+import json
+import posixpath
+import sys
+
+import pytest
+
+from tests.sim.backup_support import FOLDER, backups, findings
+from tests.sim.enrollment_support import simulate
+
+S3 = {"bucket": "b", "access_key_id": "HUSH1", "secret_access_key": "HUSH2"}
+OFTEN = {"interval": "20s", "retain": 3, "s3": S3}
+
+
+class Store:
+    """`refused` has the operations that fail, and `hung` those that never end."""
+
+    def __init__(self, site):
+        self.site, self.objects, self.calls = site, {}, []
+        self.refused, self.hung, self.spoils = set(), set(), False
+        site.secrets.add("HUSH")
+
+    def serve(self, node):
+        async def run(arguments, stdin):
+            assert "HUSH" not in " ".join(arguments)
+            request = json.loads(stdin)
+            operation = request["operation"]
+            self.calls.append(operation)
+            await asyncio.sleep(1e6 if operation in self.hung else 0.1)
+            if operation in self.refused:
+                return 1, f"{operation} is refused: allow it".encode()
+            return self._perform(node, operation, request["arguments"])
+
+        node.host.commands[sys.executable] = run
+        return node
+
+    def _perform(self, node, operation, arguments):
+        if operation == "sizes":  # with foreign names too, which the server must leave alone
+            return 0, json.dumps({name: len(data) for name, data in self.objects.items()}).encode()
+        if operation == "copy":
+            data = self.site.files(node).read(arguments["path"])
+            self.objects[posixpath.basename(arguments["path"])] = data[::-1] if self.spoils else data
+            return (1, b"the copy differs") if self.spoils else (0, b"null")
+        for name in arguments["names"]:
+            del self.objects[name]
+        return 0, b"null"
+
+
+def on_disks(site, *nodes):
+    return {posixpath.basename(path): site.files(node).read(path) for node in nodes for path in backups(site, node)}
+
+
+async def founded(site, **backup):
+    store = Store(site)
+    return store, store.serve(await site.found(backup={**OFTEN, **backup}))
+
+
+def test_the_bucket_gets_each_backup_and_loses_only_this_servers_expired_copies():
+    async def scenario(site):
+        store, node = await founded(site)
+        await asyncio.sleep(10)
+        (first,) = store.objects
+        ending = first.partition("-")[2]
+        others = ("notes.txt", "20000101T000000Z-n1-00000000.backup", f"20000101T000000Z-x-{ending}", f"{first}.bak")
+        foreign = dict.fromkeys(others, b"foreign")
+        store.objects |= foreign
+        await site.ok("PUT /v1/snapshot", await site.snapshot())
+        await asyncio.sleep(100)
+        assert store.objects == on_disks(site, node) | foreign
+        assert first not in store.objects
+        assert len([name for name in store.objects if "before-restore" in name]) == 1
+        assert "backup-copy-failing" not in await findings(site, node)
+        assert "HUSH" not in json.dumps(await site.ok("GET /v1/agent/self")) + repr(node.agent.options)
+
+    simulate(scenario)
+
+
+def test_without_pruning_nothing_is_deleted():
+    async def scenario(site):
+        store, node = await founded(site, s3={**S3, "prune": False})
+        await asyncio.sleep(90)
+        assert (len(store.objects), len(backups(site, node)), "delete" in store.calls) == (5, 3, False)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("operation", ["sizes", "copy", "delete"])
+def test_a_refusal_is_one_line_and_a_finding_and_is_retried_with_backoff(operation):
+    async def scenario(site):
+        store, node = await founded(site, retain=1)
+        await asyncio.sleep(10)
+        kept, store.calls, store.refused = dict(store.objects), [], {operation}
+        await asyncio.sleep(100)
+        assert f"{operation} is refused: allow it" in (await findings(site, node))["backup-copy-failing"]
+        assert len([line for line in site.log if "is refused" in line]) == 1
+        assert store.calls.count(operation) == 5
+        assert kept.items() <= store.objects.items()
+        store.refused = set()
+        await asyncio.sleep(80)
+        assert store.objects == on_disks(site, node)
+        assert "backup-copy-failing" not in await findings(site, node)
+
+    simulate(scenario)
+
+
+def test_a_hanging_store_is_reported_and_delays_neither_backups_nor_the_shutdown():
+    async def scenario(site):
+        store, node = await founded(site, retain=10)
+        store.hung = {"copy"}
+        await asyncio.sleep(80)
+        assert "overdue" in (await findings(site, node))["backup-copy-failing"]
+        await asyncio.sleep(50)
+        assert "did not finish within 120s" in (await findings(site, node))["backup-copy-failing"]
+        await asyncio.sleep(5)
+        assert len(backups(site, node)) == 7
+        async with asyncio.timeout(5):
+            await site.cluster.stop()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_copy_that_was_not_verified_is_made_again_although_its_size_is_right(restarts):
+    async def scenario(site):
+        store, node = await founded(site, interval="1h")
+        store.spoils = True
+        await asyncio.sleep(8)
+        assert store.objects.keys() == on_disks(site, node).keys() and store.objects != on_disks(site, node)
+        store.spoils = False
+        if restarts:
+            node.kill()
+            node.start()
+        await asyncio.sleep(15)
+        assert store.objects == on_disks(site, node)
+
+    simulate(scenario)
+
+
+def test_a_damaged_or_lost_local_backup_leaves_its_copy_alone():
+    async def scenario(site):
+        store, node = await founded(site, retain=5)
+        await asyncio.sleep(30)
+        good = dict(store.objects)
+        lost, damaged = backups(site, node)
+        site.files(node).remove(lost)
+        site.files(node).write_atomic(damaged, site.files(node).read(damaged)[:-1])
+        await asyncio.sleep(20)
+        assert good.items() < store.objects.items()
+        assert [line for line in site.log if "is not copied" in line and FOLDER in line]
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_servers_share_a_bucket_through_a_change_of_leader_and_a_client_sees_their_failure():
+    async def scenario(site):
+        store, add = Store(site), site.add
+        site.add = lambda *given, **named: store.serve(add(*given, **named))
+        *servers, client = await site.whole(backup=OFTEN)
+        leader = site.cluster.leader
+        leader.kill()
+        await asyncio.sleep(70)
+        leader.start()
+        await asyncio.sleep(30)
+        await site.cluster.until("equal copies", lambda: store.objects == on_disks(site, *servers), 10)
+        assert len(store.objects) == 9
+        store.refused = {"copy"}
+        await asyncio.sleep(50)
+        found = (await site.ok("GET /v1/status/diagnosis", at=client))["Findings"]
+        assert {each["Node"] for each in found if each["Kind"] == "backup-copy-failing"} == {"n1", "n2", "n3"}
+
+    simulate(scenario)

@@ -1,0 +1,58 @@
+"""The validation of `backup.s3`."""
+
+import sys
+
+import pytest
+
+from pyconsul_agent.app.backup_s3 import ca_file_problem
+from pyconsul_agent.app.preflight import judge
+from pyconsul_agent.config.options import Enrolled
+from pyconsul_agent.config.trial import confined
+from pyconsul_agent.env.real import RealFiles
+from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import replace
+from tests.unit.config.option_table_support import configured
+
+
+def options(interval="1h", **s3):
+    return configured({"backup": {"interval": interval, "s3": {"bucket": "b", **s3}}})
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"bucket": "", "region": "eu-west-1"}, "bucket"),
+        ({"bucket": "s3://b"}, "bucket"),
+        ({"prefix": "a/../b"}, "prefix"),
+        ({"region": "eu west"}, "region"),
+        ({"endpoint": "store:9000"}, "endpoint"),
+        ({"endpoint": "https://store:port"}, "endpoint"),
+        ({"endpoint": "https://me:HUSH@store"}, "endpoint"),
+        ({"endpoint": "http://store", "ca_file": "ca.pem"}, "ca_file"),
+        ({"secret_access_key": "HUSH"}, "both access_key_id and"),
+        ({"session_token": "HUSH"}, "both access_key_id and"),
+        ({"access_key_id": "a", "secret_access_key": "HUSH\n"}, "secret_access_key has a line break"),
+        ({"interval": "0s"}, "interval is 0"),
+    ],
+)
+def test_a_bad_setting_is_refused_by_name_and_without_its_value(settings, named):
+    with pytest.raises(ConfigError, match=named) as raised:
+        judge(options(**settings), {})
+    assert "HUSH" not in str(raised.value)
+
+
+def test_the_extra_is_needed_except_on_a_client_and_in_a_trial(monkeypatch):
+    valid = options(prefix="/a/b/", endpoint="https://[::1]:9000")
+    judge(valid, {})
+    monkeypatch.setitem(sys.modules, "botocore", None)
+    with pytest.raises(ConfigError, match=r"pip install 'pyconsul-agent\[aws\]'"):
+        judge(valid, {})
+    judge(replace(valid, enrolled=Enrolled(role="client")), {})
+    assert confined(valid).backup.s3.bucket == ""
+
+
+def test_a_ca_file_that_is_missing_or_not_pem_is_named(tmp_path):
+    path = tmp_path / "ca.pem"
+    assert "no such file" in ca_file_problem(options(ca_file=str(path)), RealFiles())
+    path.write_text("-----BEGIN CERTIFICATE-----\n", encoding="utf-16")
+    assert "no certificate in PEM format" in ca_file_problem(options(ca_file=str(path)), RealFiles())
