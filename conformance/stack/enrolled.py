@@ -24,7 +24,7 @@ class EnrolledCluster:
     Each has passed `install`; `until_well` waits for the rest. `config` is a file of every agent.
     """
 
-    def __init__(self, lan: Lan, config: str = "") -> None:
+    def __init__(self, lan: Lan, config: str = "", *, with_client: bool = True) -> None:
         self.lan = lan
         self.production = Recipe("production")
         self.servers = [lan.add(f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
@@ -34,7 +34,11 @@ class EnrolledCluster:
             machine.write("/etc/pyconsul.d/test.hcl", config)
         first, *others = self.servers
         self.production.run("install -init", first)
-        joins = [*((each, "server") for each in others), (self.client, "client")]
+        joins = [(each, "server") for each in others]
+        if with_client:
+            joins.append((self.client, "client"))
+        else:
+            self.client.power_off()
         tokens = {role: self.join_token(role) for role in ("server", "client")}
         with ThreadPoolExecutor() as pool:
             for joined in [pool.submit(self.join, machine, tokens[role]) for machine, role in joins]:
