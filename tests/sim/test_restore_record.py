@@ -98,6 +98,25 @@ def test_a_server_that_is_not_enrolled_saves_an_archive_that_undoes_the_restore(
     simulate(scenario)
 
 
+def test_the_snapshot_of_a_cluster_without_acls_leaves_an_enrolled_cluster_secured():
+    async def scenario(site):
+        old = site.cluster.add("old", "10.0.0.21", server=True, bootstrap_expect=1)
+        old.start()
+        await asyncio.sleep(20)
+        api = API(site.env.net, old)
+        await api.ok("PUT /v1/kv/kept", "v", token="")
+        snapshot = (await api.ask("GET /v1/snapshot", token="")).body
+        old.kill()
+        server = await site.found()
+        await site.ok("PUT /v1/snapshot", snapshot)
+        client = await site.join(await site.token(), retry_join=[server.ip])
+        assert await site.said("GET /v1/kv/kept?raw", at=client) == (200, "v")
+        assert (await site.said("PUT /v1/kv/kept", "w", at=client, token=""))[0] == 403
+        assert (await site.said("PUT /v1/acl/bootstrap", token=""))[0] == 403
+
+    enrollment_support.simulate(scenario)
+
+
 def test_a_restore_is_refused_if_its_backup_fails_unless_that_is_skipped():
     async def scenario(site):
         node = await site.found()
