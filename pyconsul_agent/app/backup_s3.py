@@ -75,10 +75,14 @@ def ca_file_problem(options: Options, files: Files) -> str:
     return ""
 
 
-def bucket_settings(options: Options, files: Files) -> dict[str, object]:
-    """Return the settings for `S3Bucket`. Raises ConfigError."""
+def check_ca_file(options: Options, files: Files) -> None:
+    """Raise ConfigError if `backup.s3.ca_file` cannot be used. A start calls this before it uses its join token."""
     if problem := ca_file_problem(options, files):
         raise ConfigError(problem)
+
+
+def bucket_settings(options: Options) -> dict[str, object]:
+    """Return the settings for `S3Bucket`."""
     s3 = options.backup.s3
     prefix = s3.prefix.strip("/")
     return {each.name: getattr(s3, each.name) for each in fields(S3Options)} | {"prefix": prefix and f"{prefix}/"}

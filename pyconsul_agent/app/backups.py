@@ -13,12 +13,12 @@ from pyconsul_agent.server.enrollment.backups import Backups
 
 
 def make_backups(options: Options, core: Core, identity_store: IdentityStore) -> Backups:
-    """Return the backups of a server. Nothing runs yet. Raises ConfigError."""
+    """Return the backups of a server. Nothing runs yet."""
     backup = options.backup
     path = backup.path or f"{options.data_dir}/backups"
     retention = Retention(retain=backup.retain, interval_s=backup.interval)
     destination = None
     if copies_backups(options):
-        bucket = S3Bucket(core.env.process, core.env.environ, bucket_settings(options, core.env.files))
+        bucket = S3Bucket(core.env.process, core.env.environ, bucket_settings(options))
         destination = Destination(bucket, prunes=backup.s3.prune)
     return Backups(core, identity_store, path=path, retention=retention, destination=destination)

@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_agent.app.backup_s3 import check_ca_file
 from pyconsul_agent.app.compose import CLEAN_STOP, REMOVED, START_AGAIN, Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
 from pyconsul_agent.app.preflight import judge
@@ -131,6 +132,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         tell_address(options, env.environ)
         _warnings(options, log, env.clock.wall_ns())
         judge(options, env.environ)
+        check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
             code = START_AGAIN if await _wait_for_network(options, reread, env, signals, logs) else stopped
             return code

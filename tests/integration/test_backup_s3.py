@@ -5,19 +5,20 @@ import contextlib
 import http.server
 import os
 import ssl
+import subprocess
 import threading
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
 
 from pyconsul_agent.app.backup_s3 import bucket_settings
-from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.env.s3_bucket import S3Bucket
 from pyconsul_agent.errors import NetError
 from tests.support.certificates import Authority, p256_key
 from tests.support.cloud import aws_environment
 from tests.support.loops import run_async
+from tests.support.processes import OURS, ROOT
 from tests.unit.config.option_table_support import configured
 
 pytestmark = pytest.mark.process
@@ -82,7 +83,7 @@ def store(trouble=lambda request: None, tls=None):
 def bucket_at(url, variables=(), **s3):
     options = configured({"backup": {"s3": {"bucket": "backups", "endpoint": url, **s3}}})
     environ = {"PATH": os.defpath, **aws_environment(url), **dict(variables)}
-    return S3Bucket(RealProcess(), environ, bucket_settings(options, RealFiles()))
+    return S3Bucket(RealProcess(), environ, bucket_settings(options))
 
 
 @pytest.fixture
@@ -135,6 +136,15 @@ def test_a_refusal_or_a_wrong_copy_is_one_line_without_secrets(backup, method, s
         run_async(bucket_at(server.url, variables).copy(backup, 5, exists=False))
     assert str(raised.value).startswith(line)
     assert "HUSH" not in str(raised.value)
+
+
+def test_a_missing_ca_file_is_refused_before_a_cluster_is_founded(tmp_path):
+    setting = f'-hcl=backup {{ s3 {{ bucket = "b" ca_file = "{tmp_path}/absent.pem" }} }}'
+    command = [*OURS, "agent", "-init", "-bind=127.0.0.1", f"-data-dir={tmp_path}", setting]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert ended.returncode == 1
+    assert "backup.s3.ca_file: cannot open" in ended.stdout + ended.stderr
+    assert not (tmp_path / "enrollment.json").exists()
 
 
 def test_missing_credentials_are_named():
