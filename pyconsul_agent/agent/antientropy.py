@@ -100,7 +100,7 @@ class AntiEntropy:
         """Set at the end of the sync that begins next."""
         self._latest_ended: asyncio.Event | None = None
         """Set at the end of the sync that carries the latest change."""
-        self._is_stalled = False
+        self._is_stalled = self._is_leaving = False
         self.has_compared = False
         """The first comparison asks the leader: a server that started with us may not have applied its log yet."""
         self._refusals: dict[Entry, str] = {}
@@ -164,6 +164,10 @@ class AntiEntropy:
     def tokens_changed(self) -> None:
         """What was refused may be allowed now."""
         self._ask_for_full()
+
+    def note_leaving(self) -> None:
+        """Expect refusals from now on: the servers remove the node, and a service's token may not create it again."""
+        self._is_leaving = True
 
     def pause(self) -> None:
         """Hold back writes; counted."""
@@ -315,6 +319,11 @@ class AntiEntropy:
             await self._perform(write)
         except Refused as error:
             self._state.accept_denial(write)
+            if self._is_leaving:
+                self._log.debug("Registration refused while leaving", write=_name(write), error=str(error))
+                return
+            if not is_full and self._may_lack_node(write, error):
+                self._ask_for_full()
             self._note(write, error)
             # A scheduler logs a token out just before it removes the service. One that stays is met by a full sync.
             say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
@@ -326,6 +335,18 @@ class AntiEntropy:
         self._state.done(write)
         self._note(write, None)
         self._tell(write)
+
+    def _may_lack_node(self, write: Write, error: Refused) -> bool:
+        """Return whether a new refusal may mean that the servers have removed the node, which a full sync would fix.
+
+        That happens after a restore, or when the leader applies an agent's leave only after its restart. A write to
+        a missing node needs `node:write`, and its refusal reads like that of a token without rights to the service.
+        """
+        if write.node or write.removes or isinstance(error, UnknownToken):
+            return False
+        services = {*write.services, *map(self._service_of, write.checks)}
+        entries = [*(("service", id_) for id_ in services), *(("check", id_) for id_ in write.checks)]
+        return not any(entry in self._refusals for entry in entries)
 
     async def _perform(self, write: Write) -> None:
         if self._owns_node is not None:

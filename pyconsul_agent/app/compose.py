@@ -382,6 +382,7 @@ class Agent:
     async def leave(self) -> None:
         """Leave the cluster in order. `stop` follows. A copy does not leave, since that would remove the original."""
         if not self.delegate.lan.is_id_contested:
+            self._sync.note_leaving()
             await self.delegate.leave()
 
     async def stop(self, *, silently: bool = False) -> None:

@@ -70,3 +70,36 @@ def test_the_log_says_why_a_proxy_from_a_file_stays_out_of_the_catalog():
         assert any("blocked by ACLs" in line and "mesh:write for envoy_tracing_json" in line for line in site.log)
 
     simulate(scenario)
+
+
+async def client_with_a_service(site):
+    server = await site.server()
+    client, secret = await site.client(server), await server.token(WEB)
+    await client.ok(REGISTER, with_check("up"), token=secret)
+    await asyncio.sleep(10)
+    return server, client
+
+
+def test_services_return_within_seconds_when_a_refusal_is_due_to_a_removed_node():
+    async def scenario(site):
+        server, client = await client_with_a_service(site)
+        await server.ok("PUT /v1/catalog/deregister", {"Node": "client"})
+        await client.ok("PUT /v1/agent/check/warn/up")
+        await asyncio.sleep(4)
+        assert [check["Status"] for check in await server.ok("GET /v1/health/checks/web")] == ["warning"]
+
+    simulate(scenario)
+
+
+def test_a_leaving_agent_neither_blames_acls_nor_registers_its_node_again():
+    async def scenario(site):
+        server, client = await client_with_a_service(site)
+        leaving = asyncio.create_task(client.node.leave())
+        while await server.ok("GET /v1/health/checks/web"):
+            await asyncio.sleep(0.05)
+        await client.ok("PUT /v1/agent/check/warn/up")
+        await leaving
+        assert [line for line in site.log if "blocked by ACLs" in line] == []
+        assert await server.ok("GET /v1/catalog/node/client") is None
+
+    simulate(scenario)
