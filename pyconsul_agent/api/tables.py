@@ -14,7 +14,7 @@ from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CONNECT_S, JITTER, Reply
-from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, wait_text
+from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, longest_wait_s, wait_text
 from pyconsul_agent.backoff import backoff_s
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ OUTAGE_S = 3600.0
 UNUSED_S = 600.0
 """The watch of a table ends when no request has needed it for so long."""
 ANSWER_S = WAIT_S * JITTER + CONNECT_S
-"""The time-out of a blocking query."""
+"""The longest timeout of a blocking query."""
 PAUSE_S_MAX = 5.0
 BRIEF_S = 1.0
 """How long a request waits for the leader, and for any server if there is a result to fall back on."""
@@ -140,9 +140,10 @@ class Table(Generic[T]):
     async def follow(self, caller: Caller) -> None:
         """Keep it current until it is unused, or Consul refuses the token. Raises ConsulError of a closed client."""
         failures, index = 0, self._index if self._is_followed else 0
+        wait_s = longest_wait_s(caller)
         while (began := caller.now()) - self._used < UNUSED_S:
             try:
-                found = await self._read(caller, ANSWER_S if index else CONNECT_S, index=index, stale=True)
+                found = await self._read(caller, CONNECT_S + (wait_s * JITTER if index else 0), index=index, stale=True)
             except RequestFailed as error:
                 self._is_followed = False
                 self._fail(error)
@@ -160,12 +161,14 @@ class Table(Generic[T]):
             elif found == index and waited_s < POLL_S:  # Consul did not wait
                 await caller.pause(POLL_S)
             # A restored snapshot ends the wait early with the old answer, and the new one may have a lower index.
-            index = 0 if found == index and waited_s < WAIT_S - POLL_S else self._index
+            index = 0 if found == index and waited_s < wait_s - POLL_S else self._index
 
     async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
         """Read and store it. Returns the answer's index. Raises ConsulError."""
         stores, began = self._stores, caller.now()
-        target = self._call.target(stale=stale, index=index or "", wait=wait_text(WAIT_S) if index else "")
+        target = self._call.target(
+            stale=stale, index=index or "", wait=wait_text(longest_wait_s(caller)) if index else ""
+        )
         reply = await caller.send("GET", target, b"", limit_s)
         value = self._call.result(reply)
         if self._stores != stores and reply.index <= max(self._index, index):

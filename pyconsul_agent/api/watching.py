@@ -14,6 +14,8 @@ from pyconsul_agent.backoff import backoff_s
 T = TypeVar("T")
 
 WAIT_S = 60.0
+FAILOVER_WAIT_S = 10.0
+"""For a client with several agents. It notices a frozen one only when a blocking query is overdue."""
 PAUSE_S = 0.1
 PAUSE_S_MAX = 10.0
 POLL_S = 1.0
@@ -26,6 +28,11 @@ def wait_text(seconds: float) -> str:
     return f"{max(round(seconds * 1000), 1)}ms" if seconds % 1 or seconds < 1 else f"{seconds:.0f}s"
 
 
+def longest_wait_s(caller: Caller) -> float:
+    """Return how long a blocking query of this caller waits for a change."""
+    return FAILOVER_WAIT_S if caller.connection is not None and caller.connection.fallbacks else WAIT_S
+
+
 class Watch(Generic[T]):
     """The present value of a read, then every later one that differs from the one before. Some may be missed."""
 
@@ -34,6 +41,7 @@ class Watch(Generic[T]):
             raise TypeError(f"only reads can be watched, not {call.method} {call.path}")
         self._caller = caller
         self._call = call
+        self._wait_s = longest_wait_s(caller)
         self._last: object = _NOTHING
         self.is_filtered: bool | None = False
         """Whether ACLs have hidden a part of the last response."""
@@ -65,14 +73,14 @@ class Watch(Generic[T]):
                 waited_s = caller.now() - began if found == index else math.inf
                 pause_s, failures = POLL_S if waited_s < POLL_S or not found else 0, 0  # Consul did not wait
                 # A restored snapshot ends the wait early with the old answer, and the new one may have a lower index.
-                index = 0 if found < index or waited_s < WAIT_S - POLL_S else found
+                index = 0 if found < index or waited_s < self._wait_s - POLL_S else found
             if pause_s:
                 await caller.pause(max(min(pause_s, end - caller.now()), 0))
 
     async def _read(self, index: int, left_s: float) -> tuple[T, int]:
-        call, wait_s = self._call, max(min(WAIT_S, left_s), 0)
+        call, wait_s = self._call, max(min(self._wait_s, left_s), 0)
         target = call.target(index=index, wait=wait_text(wait_s)) if index else call.target()
-        limit_s = wait_s * JITTER + (CONNECT_S if left_s > WAIT_S else POLL_S)
+        limit_s = wait_s * JITTER + (CONNECT_S if left_s > self._wait_s else POLL_S)
         reply = await self._caller.send_call(call, target, limit_s)
         self.is_filtered = reply.is_filtered
         return await self._caller.result(call, reply), reply.index if call.is_blocking else 0

@@ -1,11 +1,13 @@
 """Applications through outages: a start without Consul, rotated credentials, several agents, instances that hang."""
 
 import asyncio
+import signal
 import socket
 import ssl
 import subprocess
 import sys
 import tempfile
+import threading
 from contextlib import AsyncExitStack, closing
 
 import aiohttp
@@ -15,11 +17,13 @@ import requests
 from aiohttp import web
 
 from pyconsul_agent import Cluster, ConfigError, Consul, NoAnswer, PermissionDenied, WebService, sync
-from pyconsul_agent.api import discovery, registration, workers
+from pyconsul_agent.api import discovery, registration, tables, watching, workers
 from pyconsul_agent.api.connection import with_fallbacks
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.env import boot_clock
+from tests.support.agents import leader_known
 from tests.support.certificates import Authority
+from tests.support.processes import OURS
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
@@ -262,6 +266,33 @@ def test_a_write_that_may_have_been_done_is_not_sent_to_the_next_agent(consul, s
             client.kv.put("a", "1", timeout=0.1)
         assert caught.value.outcome_unknown
         assert client.kv.get("a") is None
+
+
+@pytest.mark.process
+def test_watches_and_tables_move_away_from_a_frozen_agent(start, net, consul, monkeypatch):
+    monkeypatch.setattr(watching, "FAILOVER_WAIT_S", 0.1)
+    for module in (watching, tables):
+        monkeypatch.setattr(module, "CONNECT_S", 1.0)
+    frozen = start(OURS, "frozen", f"{net}.1", "-dev")
+    wait_for(lambda: leader_known(frozen), "a leader")
+    consul.service("db", address="10.0.0.2", port=2)
+    consul.kv.put("color", "blue")
+    addresses = [f"{frozen.ip}:8500", consul.url]
+    with sync.Consul(addresses) as picker, sync.Consul(addresses) as watcher:
+        picker.agent.register("db", address="10.0.0.1", port=1)
+        assert picker.pick("db", timeout=PATIENCE_S) == ("10.0.0.1", 1)
+        colors = watcher.kv.watch("color")
+        assert next(colors) is None
+        freezer = threading.Timer(0.3, frozen.signal, [signal.SIGSTOP])  # both wait in a blocking query by then
+        freezer.start()
+        began = boot_clock.now()
+        try:
+            assert next(colors).text == "blue"
+            wait_for(lambda: picker.pick("db") == ("10.0.0.2", 2), "the other agent's instance")
+        finally:
+            freezer.join()
+            frozen.signal(signal.SIGCONT)
+        assert boot_clock.now() - began < watching.WAIT_S
 
 
 async def test_an_entry_moves_to_the_next_agent_only_if_it_has_an_address_of_its_own():
