@@ -9,6 +9,10 @@ delay and a random number. A release removes the mark. A candidate that finds th
 for that delay, unless the old leader removes the mark first. The key is acquired in a transaction that checks its
 index, so no term can begin and end unnoticed between the read and the write.
 
+A restored snapshot or a `kv delete` removes the mark although the leader is still working. A candidate that has seen
+the mark, and then finds the key missing or older, therefore waits for the delay too. The old leader does not wait: it
+campaigns with a new hold after it has stopped.
+
 `Lock` refuses a key with the mark, as it refuses any foreign flags, because it would not keep the delay.
 """
 
@@ -43,6 +47,18 @@ class ElectionHold(LockHold):
         self.flags = MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
         self._abandoned = (0, math.inf)
         """The index of the key when it was first seen with a mark and without a session, and when that was."""
+        self._marked: Entry | None = None
+        """The key as it was last read, if it had a mark."""
+        self._rewound_until = -math.inf
+        """Until when a leader may be working whose mark has disappeared without a release."""
+
+    async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
+        entries = await super()._look(caller, wait_s, late_s)
+        before, entry = self._marked, next(iter(entries), None)
+        if before is not None and (entry is None or entry.index < before.index):
+            self._rewound_until = max(self._rewound_until, caller.now() + _delay_s(before))
+        self._marked = entry if entry is not None and _delay_s(entry) else None
+        return entries
 
     def _lock_delay_s(self) -> float:
         return NO_LOCK_DELAY_S
@@ -52,9 +68,9 @@ class ElectionHold(LockHold):
 
     def _has_room(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
-        if entry is None:
-            return True
-        return not entry.session and self._delay_left_s(entry) <= 0
+        if entry is not None and (entry.session or self._delay_left_s(entry) > 0):
+            return False
+        return self._caller.now() >= self._rewound_until
 
     def _delay_left_s(self, entry: Entry) -> float:
         """Return how much longer the leader whose session has ended may be working."""
@@ -69,7 +85,7 @@ class ElectionHold(LockHold):
     async def _try(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
         if not self._has_room(entries):
-            return entry is not None and not entry.session  # the delay ends without a change of the key
+            return entry is None or not entry.session  # the delay ends without a change of the key
         unchanged = {"Verb": "check-not-exists"} if entry is None else {"Verb": "check-index", "Index": entry.index}
         lock = {"Verb": "lock", "Session": self.session, "Flags": self.flags, "Value": b64encode(self._value).decode()}
         steps = [{"KV": {**step, "Key": self.key}} for step in (unchanged, lock)]

@@ -112,17 +112,25 @@ class _Election:
 
     async def _lead(self, caller: Caller, hold: ElectionHold) -> bool:
         """Run one term, and release the key only after `on_lost` has returned. Return False if `on_elected` failed."""
-        keeper = Job(f"election {self.key}: renewal", self._caller, hold.keep)
+
+        async def keep(own: Caller) -> None:
+            await hold.keep(own)
+            if is_starting:
+                LOG.error("the leadership of %s was lost, but on_elected still runs: %s", self.key, hold.lost)
+
+        is_starting = True
+        keeper = Job(f"election {self.key}: renewal", self._caller, keep)
         try:
             LOG.info("elected for %s", self.key)
             self._term = hold
-            has_worked = await call_back(self._on_elected, f"on_elected of the election {self.key}")
+            has_worked = await call_back(caller, self._on_elected, f"on_elected of the election {self.key}")
+            is_starting = False
             while has_worked and not hold.lost and not self._is_stopping:
                 await caller.pause(POLL_S)
             self._term = None
             if hold.lost:
                 LOG.warning("the leadership of %s was lost: %s", self.key, hold.lost)
-            await call_back(self._on_lost, f"on_lost of the election {self.key}")
+            await call_back(caller, self._on_lost, f"on_lost of the election {self.key}")
         finally:
             self._term = None
             keeper.stop()
@@ -140,6 +148,8 @@ class _Election:
             is_in_term = self._is_in_term
         if is_in_term:
             await job.join()
+            if job.is_done and self._hold.session:  # a callback's SystemExit or a cancellation has ended the task
+                await self._hold.copy_for(self._caller).give_up(IN_FLIGHT_S)
             return
         job.stop()
         await job.join(0)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextvars
 import inspect
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import Background, BlockingCaller, Caller
 from pyconsul_agent.api.log import LOG
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
     import asyncio
 
 F = TypeVar("F", bound=Callable[..., object])
+T = TypeVar("T")
+
+SLOW_CALLBACK_S = 10.0
 
 
 class Job:
@@ -43,6 +47,9 @@ class Job:
             from asyncio import wait
 
             await wait([self._runner])
+            error = None if self._runner.cancelled() else self._runner.exception()
+            if isinstance(error, Exception):  # the event loop has already raised a SystemExit
+                LOG.error("%s has failed", self._runner.get_name(), exc_info=error)
 
     @property
     def is_done(self) -> bool:
@@ -59,13 +66,70 @@ def check_callback(name: str, callback: F | None, caller: Caller) -> F | None:
     return callback
 
 
-async def call_back(callback: Callable[..., object] | None, what: str, *arguments: object) -> bool:
+async def call_back(caller: Caller, callback: Callable[..., object] | None, what: str, *arguments: object) -> bool:
     """Run a program's callback, and await it if it is a coroutine. Log a failure and return False."""
+    if callback is None:
+        return True
+
+    async def warn_if_slow(own: Caller) -> None:
+        await own.pause(SLOW_CALLBACK_S)
+        LOG.warning("%s has not returned after %g s, and later callbacks wait for it", what, SLOW_CALLBACK_S)
+
     try:
-        result = None if callback is None else callback(*arguments)
+        timer = Job(f"{what}: timer", caller, warn_if_slow)
+    except RuntimeError as error:  # no thread can start, as in `atexit` on Python 3.12; the callback must still run
+        LOG.debug("%s runs without a timer: %s", what, error)
+        timer = None
+    try:
+        result = callback(*arguments)
         if inspect.iscoroutine(result):
             await result
-    except Exception:  # the job must go on
+    except BaseException as error:
+        if _ends_the_job(caller, error):
+            raise
         LOG.exception("%s has failed", what)
         return False
+    finally:
+        if timer is not None:
+            timer.stop()
     return True
+
+
+def _ends_the_job(caller: Caller, error: BaseException) -> bool:
+    """Return whether an exception from a callback is meant for the job or for the program.
+
+    In a thread, `sys.exit()` would end only the job, and silently. In a task, a callback that cancels and awaits its
+    own work raises CancelledError, although nobody has cancelled the job.
+    """
+    if isinstance(caller, BlockingCaller) or isinstance(error, Exception):
+        return False
+    from asyncio import CancelledError, current_task
+
+    if isinstance(error, CancelledError) and (task := current_task()) is not None:
+        return task.cancelling() > 0
+    return True
+
+
+class Newest(Generic[T]):
+    """Passes values to one worker at a time. A worker that falls behind gets only the newest."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting: list[T] = []
+        self.has_worker = False
+
+    def put(self, value: T) -> bool:
+        """Replace the waiting value. Return True if the caller must start a worker that iterates over this object."""
+        with self._lock:
+            needs_worker = not self.has_worker
+            self._waiting, self.has_worker = [value], True
+        return needs_worker
+
+    def __iter__(self) -> Iterator[T]:
+        while True:
+            with self._lock:
+                if not self._waiting:
+                    self.has_worker = False
+                    return
+                value = self._waiting.pop()
+            yield value

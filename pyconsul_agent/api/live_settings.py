@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from pyconsul_agent.api.caller import Caller, finish
 from pyconsul_agent.api.calls import MALFORMED, ReadOptions
 from pyconsul_agent.api.errors import RequestFailed, is_passing
-from pyconsul_agent.api.jobs import Job, call_back, check_callback
+from pyconsul_agent.api.jobs import Job, Newest, call_back, check_callback
 from pyconsul_agent.api.kv_calls import Entry, read_tree
 from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
@@ -28,6 +29,9 @@ AFTER_FORK_S = 1.0
 """The same in a forked child, which has its parent's value to fall back on."""
 RETRY_S = 2.0
 """Between reads while the token is refused. New rights change no key, so no watch would report them."""
+SAVE_S = 1.0
+"""How long a change waits for the local copy to be written."""
+SAVE_POLL_S = 0.005
 
 
 class _LiveSettings(Generic[S]):
@@ -51,6 +55,10 @@ class _LiveSettings(Generic[S]):
         self._error: ConsulError | None = None
         self._saved: dict[str, str] | None = None
         self._job: Job | None = None
+        self._is_closed = False
+        self._reporter: Job | None = None
+        self._unreported: Newest[S] = Newest()
+        self._unsaved: Newest[dict[str, str]] = Newest()
 
     def __repr__(self) -> str:
         return f"<LiveSettings {self._keys.folder!r}>"
@@ -103,9 +111,27 @@ class _LiveSettings(Generic[S]):
         self._error = None
         texts = {entry.key: entry.value.decode(errors="surrogateescape") for entry in entries}
         if self._copy is not None and texts != self._saved:
-            self._copy.save({"prefix": self._keys.folder, "keys": texts})
             self._saved = texts
+            await self._save(caller, self._copy, texts)
         return has_changed
+
+    async def _save(self, caller: Caller, copy: LocalCopy, texts: dict[str, str]) -> None:
+        """Write the local copy in a thread, so that a hung disk stops neither the reloads nor the event loop."""
+        unsaved = self._unsaved
+
+        def save_all() -> None:
+            for each in unsaved:
+                copy.save({"prefix": self._keys.folder, "keys": each})
+
+        if not unsaved.put(texts):
+            return
+        threading.Thread(target=save_all, name=f"settings {self._keys.folder}: local copy", daemon=True).start()
+        end = caller.now() + SAVE_S
+        while unsaved.has_worker:
+            if caller.now() >= end:
+                LOG.warning("the local copy %s has not been saved after %g s: check its disk", copy.path, SAVE_S)
+                return
+            await caller.pause(SAVE_POLL_S)
 
     def _load_copy(self) -> bool:
         saved = None if self._copy is None else self._copy.load()
@@ -135,7 +161,7 @@ class _LiveSettings(Generic[S]):
             try:
                 entries = await watch.next()
                 if await self._accept(caller, entries, watch.is_filtered, {"timeout": START_S}):
-                    await self._report_change()
+                    self._report_change()
             except ConfigError as error:
                 self._note(error)
             except RequestFailed as error:
@@ -146,16 +172,28 @@ class _LiveSettings(Generic[S]):
                 LOG.info("the settings %s are no longer reloaded: %s", self._keys.folder, error)
                 return
 
-    async def _report_change(self) -> None:
-        await call_back(self._on_change, f"on_change of the settings {self._keys.folder}", self._value)
+    def _report_change(self) -> None:
+        """Call `on_change` in a job of its own, so that a slow callback does not stop the reloads."""
+        what, unreported = f"on_change of the settings {self._keys.folder}", self._unreported
+
+        async def report_all(caller: Caller) -> None:
+            for value in unreported:
+                if not self._is_closed:
+                    await call_back(caller, self._on_change, what, value)
+
+        if self._on_change is not None and self._value is not None and unreported.put(self._value):
+            self._reporter = Job(what, self._caller, report_all)
 
     def _start(self, work: Callable[[Caller], Any]) -> None:
         self._job = Job(f"settings {self._keys.folder}", self._caller, work)
 
     async def _stop(self) -> None:
-        job, self._job = self._job, None
-        if job is not None:
+        self._is_closed = True
+        jobs = [job for job in (self._job, self._reporter) if job is not None]
+        self._job = self._reporter = None
+        for job in jobs:
             job.stop()
+        for job in jobs:
             await job.join(0)
 
 
@@ -165,6 +203,7 @@ class LiveSettings(_LiveSettings[S]):
     async def __aenter__(self) -> Self:
         if self._job is not None:
             raise RuntimeError(f"the settings {self._keys.folder} are in use already")
+        self._is_closed, self._unreported = False, Newest()
         await self._load()
         self._start(self._follow)
         return self
@@ -187,7 +226,6 @@ class BlockingLiveSettings(_LiveSettings[S]):
         super().__init__(caller, model, prefix, local_copy, on_change)
         self._followers: dict[int, object] = {os.getpid(): self}
         """By process ID. `setdefault` lets only one of several threads start the reloads, without a lock."""
-        self._is_closed = False
         finish(self._load())
         self._start(self._follow)
 
@@ -202,11 +240,12 @@ class BlockingLiveSettings(_LiveSettings[S]):
         return super().value
 
     def _resume_after_fork(self) -> None:
+        self._unreported, self._unsaved = Newest(), Newest()  # their workers have stayed with the parent
         has_changed = False
 
         async def follow(caller: Caller) -> None:
             if has_changed:
-                await self._report_change()
+                self._report_change()
             await self._follow(caller)
 
         try:

@@ -63,6 +63,7 @@ SUITES = {
     "rotation": ("../sim/test_enrollment_rotation",),
     "enrollment": ("../sim/test_enrollment_limits",),
     "credentials": ("../sim/test_enrollment_credentials",),
+    "candidates": ("api/test_elections",),
     "question": ("wire/test_server_search",),
 }
 """Suite -> files of tests/unit."""
@@ -312,4 +313,9 @@ MUTANTS = (
     Mutant("rotation_ends_credentials_in_silence", "server/enrollment/machine_list.py", "if each.ends > now and each.holds", "if False and each.holds", "credentials"),
     Mutant("users_certificate_opens_the_server_port", "runtime/enrollment/peers.py", "if self._user_name in names:", "if False:", "credentials"),
     Mutant("removed_user_reaches_https", "interfaces/http/server/handshakes.py", "if not self._tls.accepts_user(layer):", "if False:", "credentials"),
+    # --- the Python client's locks and elections ----------------------------------------------------------------
+    Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._certain_s - terms.margin_s", "self._certain_s", "candidates"),
+    Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
+    Mutant("candidate_misses_a_whole_term", "api/election_holds.py", "for step in (unchanged, lock)]", "for step in (lock,)]", "candidates"),
+    Mutant("restore_elects_a_second_leader", "api/election_holds.py", "(entry is None or entry.index < before.index)", "entry is None", "candidates"),
 )  # fmt: skip

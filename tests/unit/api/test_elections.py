@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockTimeout, sync
-from pyconsul_agent.api import elections, holds
+from pyconsul_agent.api import elections, holds, jobs
 from pyconsul_agent.api.caller import BlockingCaller, finish
 from pyconsul_agent.api.election_holds import ElectionHold
 from pyconsul_agent.api.holds import Terms
@@ -165,3 +165,81 @@ def test_sigterm_ends_the_term(consul):
     done = subprocess.run([sys.executable, "-c", TERMINATED, consul.url], capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("stopped\n", "", -signal.SIGTERM)
     assert consul.kv.entry(KEY).flags == holds.LOCK_FLAGS
+
+
+@pytest.mark.parametrize("removal", ["delete", "restore without the key", "restore of a released key"])
+def test_others_wait_for_a_leader_whose_key_was_deleted_or_restored(consul, client, removal):
+    caller = Clocked(consul)
+    earlier, old, new = (ElectionHold(caller, KEY, b"", Terms(name)) for name in ("earlier", "old", "new"))
+    finish(new._open())
+    if removal == "restore of a released key":
+        finish(earlier.acquire())
+        finish(earlier.release())
+    snapshot = client.send("GET", "/v1/snapshot").body
+    finish(old.acquire())
+    assert not try_once(caller, new)
+    if removal == "delete":
+        client.kv.delete(KEY)
+    else:
+        assert client.send("PUT", "/v1/snapshot", snapshot).status == 200
+    for caller.time in (0, 14.9):
+        assert not try_once(caller, new)
+    caller.time = 15
+    assert old.lost and try_once(caller, new) and new.fencing_token > old.fencing_token
+
+
+def test_a_leader_stops_leading_before_its_session_can_end(consul):
+    caller = Clocked(consul)
+    hold = ElectionHold(caller, KEY, b"", Terms("old"))
+    finish(hold.acquire())
+    caller.time = 13.9
+    finish(hold._look(caller, 0, PATIENCE_S))
+    assert not hold.lost
+    caller.time = 14
+    assert "renewed" in hold.lost
+
+
+def test_sys_exit_in_a_callback_does_not_end_the_campaign(client, caplog):
+    terms = queue.SimpleQueue()
+    with client.election("jobs", on_elected=lambda: sys.exit(terms.put("elected")), on_lost=sys.exit):
+        assert [terms.get(timeout=PATIENCE_S) for _ in range(2)] == ["elected", "elected"]
+    assert f"on_lost of the election {KEY} has failed" in caplog.messages and client.leader("jobs") is None
+
+
+def test_an_on_elected_that_does_not_return_is_logged(client, caplog, monkeypatch):
+    monkeypatch.setattr(jobs, "SLOW_CALLBACK_S", 0.01)
+    may_return = threading.Event()
+    with client.election("jobs", on_elected=lambda: may_return.wait(PATIENCE_S)):
+        wait_for(lambda: "has not returned after" in caplog.text, "the warning")
+        client.sessions.destroy(client.kv.entry(KEY).session)
+        wait_for(lambda: "was lost, but on_elected still runs" in caplog.text, "the error")
+        may_return.set()
+
+
+async def test_an_on_lost_that_awaits_its_cancelled_work_does_not_end_the_campaign(consul):
+    async def stop_working():
+        work = await works.get()
+        work.cancel()
+        await work
+
+    def start_working():
+        works.put_nowait(asyncio.create_task(asyncio.Event().wait()))
+        tokens.put_nowait(election.fencing_token)
+
+    works, tokens = asyncio.Queue(), asyncio.Queue()
+    async with Consul(consul.url) as client, asyncio.timeout(PATIENCE_S):
+        async with client.election("jobs", on_elected=start_working, on_lost=stop_working) as election:
+            first = await tokens.get()
+            await client.sessions.destroy((await client.kv.entry(KEY)).session)
+            assert await tokens.get() > first
+        assert await client.leader("jobs") is None
+
+
+def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client):
+    async def main():
+        async with Consul(consul.url) as own, own.election("jobs", on_elected=sys.exit):
+            await asyncio.sleep(PATIENCE_S)
+
+    with pytest.raises(SystemExit):
+        asyncio.run(main())
+    assert client.kv.entry(KEY).flags == holds.LOCK_FLAGS

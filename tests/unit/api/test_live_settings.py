@@ -4,6 +4,7 @@ import asyncio
 import queue
 import subprocess
 import sys
+import threading
 
 import pytest
 from pydantic import BaseModel
@@ -31,6 +32,7 @@ class Shop(BaseModel):
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     monkeypatch.setattr(live_settings, "START_S", PATIENCE_S)
+    monkeypatch.setattr(live_settings, "SAVE_S", PATIENCE_S)
     monkeypatch.setattr(live_settings, "RETRY_S", 0.01)
 
 
@@ -157,3 +159,39 @@ os.wait()
 def test_a_forked_child_follows_changes(consul):
     done = subprocess.run([sys.executable, "-c", FORK, consul.url], capture_output=True, text=True, timeout=PATIENCE_S)
     assert done.stdout == "2\n3\n", done.stderr
+
+
+def test_a_callback_that_blocks_or_exits_does_not_stop_the_reloads(client):
+    def on_change(value):
+        changes.put(value.capacity)
+        may_return.wait(PATIENCE_S)
+        sys.exit()
+
+    changes, may_return = queue.SimpleQueue(), threading.Event()
+    with client.live_settings(Shop, "shop", on_change=on_change) as settings:
+        client.kv.put("shop/capacity", "2")
+        assert changes.get(timeout=PATIENCE_S) == 2
+        client.kv.put("shop/capacity", "3")
+        wait_for(lambda: settings.value.capacity == 3, "the new value")
+        assert changes.empty()
+        may_return.set()
+        assert changes.get(timeout=PATIENCE_S) == 3
+
+
+async def test_a_hung_disk_stops_neither_the_reloads_nor_the_event_loop(consul, tmp_path, monkeypatch, caplog):
+    def save_late(copy, document):
+        saved.put((disk_works.wait(PATIENCE_S), document["keys"]))
+
+    saved, disk_works, changes = queue.SimpleQueue(), threading.Event(), asyncio.Queue()
+    monkeypatch.setattr(live_settings.LocalCopy, "save", save_late)
+    monkeypatch.setattr(live_settings, "SAVE_S", 0.05)
+    async with (
+        Consul(consul.url) as client,
+        client.live_settings(Shop, "shop", local_copy=tmp_path / "copy", on_change=changes.put),
+    ):
+        for capacity in (2, 3):
+            await client.kv.put("shop/capacity", str(capacity))
+            assert (await changes.get()).capacity == capacity
+    disk_works.set()
+    assert [saved.get(timeout=PATIENCE_S) for _ in range(2)] == [(True, {}), (True, {"shop/capacity": "3"})]
+    assert caplog.text.count("has not been saved") == 1
