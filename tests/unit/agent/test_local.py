@@ -542,15 +542,24 @@ def test_a_pause_gathers_changes():
     drive(scenario)
 
 
-def test_a_denied_write_does_not_hold_up_the_others_nor_is_it_repeated():
+def test_a_denied_write_does_not_hold_up_the_others_and_is_repeated_once():
     async def scenario(world, state, sync, servers):
+        async def deny_web(method, request):
+            if isinstance(request, RegisterRequest) and request.service == WEB:
+                denied.append(request)
+                raise RPCError("Permission denied")
+            return await call(method, request)
+
+        denied, call, servers.call = [], servers.call, deny_web
         await asyncio.sleep(1)
         sync.pause()
         state.add_service(WEB)
         state.add_service(NodeService(id="other", service="other"))
-        servers.failures = [RPCError("Permission denied")]
         sync.resume()
+        await asyncio.sleep(30)
+        assert (list(servers.services), len(denied), servers.reads) == (["other"], 2, 2)
+        state.add_service(WEB)
         await asyncio.sleep(10)
-        assert list(servers.services) == ["other"]
+        assert (len(denied), servers.reads) == (3, 2), "a known refusal starts no further full sync"
 
     drive(scenario)
