@@ -114,6 +114,9 @@ async def deleted_token(site, sick):
 
 
 async def lost_identity(site, sick):
+    # The next full sync would turn the warning into a refusal. After one now, it is at least a minute away.
+    site.nodes[sick].agent._sync.tokens_changed()
+    await asyncio.sleep(5)
     api = site.api("s1")
     own = await api.ok("GET /v1/acl/token/self", token=site.secrets[sick])
     line = f"PUT /v1/acl/token/{own['AccessorID']}"
