@@ -8,6 +8,7 @@ OURS = {"/v1/status/diagnosis", "/v1/changes", "/v1/changes/forget", "/v1/change
 OURS |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
 OURS |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
 OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
+OURS |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
 /v1/session/create PUT
