@@ -16,7 +16,7 @@ from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.meters import HTTPMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED
-from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Registry
+from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Labels, Registry
 from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_line, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
 
@@ -52,6 +52,7 @@ class Metrics:
         self._log = log
         self._lag_s = 0.0
         self._was_full = False
+        self._read_before: set[tuple[str, Labels]] = set()
 
     def count_event(self, name: str, fields: Mapping[str, object]) -> None:
         """A user-visible event was logged."""
@@ -97,8 +98,13 @@ class Metrics:
 
     def _read(self, gauges: Gauges) -> None:
         registry, facts = self.registry, self._env.host.process()
+        read = set()
         for name, value, labels in gauges():
             registry.gauge(name, value, **labels)
+            read.add((name, tuple(labels.items())))
+        for name, pairs in self._read_before - read:  # for example, what only a leader knows
+            registry.forget_gauge(name, **dict(pairs))
+        self._read_before = read
         registry.gauge("runtime.alloc_bytes", facts.resident_bytes)
         registry.gauge("runtime.sys_bytes", facts.virtual_bytes)
         registry.gauge("runtime.num_goroutines", facts.tasks)

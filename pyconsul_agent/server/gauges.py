@@ -52,7 +52,6 @@ class ServerMeasures:
         self._sessions = sessions
         self._datacenter = datacenter
         self._committed = 0
-        self._has_judged = False
 
     def read(self) -> Iterator[Gauge]:
         """Every gauge."""
@@ -86,8 +85,7 @@ class ServerMeasures:
         yield "raft.peers", len(raft.configuration()[0].servers), {}
         yield "server.isLeader", float(raft.is_leader), {}
         server_states = self._server_states() if raft.is_leader else {}
-        had_judged, self._has_judged = self._has_judged, bool(server_states)
-        if server_states or had_judged:  # zeros once, or what a former leader saw would stay on show
+        if server_states:
             yield "autopilot.healthy", float(all_healthy(server_states)), {}
             yield "autopilot.failure_tolerance", failure_tolerance(server_states.values()), {}
         if raft.is_leader:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pyconsul_agent.telemetry.registry import Declared
 
-WITHOUT_DEFAULT = frozenset({"backup.age_seconds"})
+WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy", "backup.age_seconds"})
 
 
 def _all(kind: str, *rows: tuple[str, str]) -> tuple[Declared, ...]:

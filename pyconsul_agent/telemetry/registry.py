@@ -4,9 +4,9 @@ Hot paths hold a `Series` (`registry.counter(...)`, `registry.samples(...)`) and
 the value. The rest may go by name (`count`, `sample`, `gauge`).
 
 `display()` is the body of `/v1/agent/metrics`: the last complete interval. `prometheus()` is the text form, over the
-whole life of the agent, with quantiles of the last ten seconds; what has not changed for the retention time is left
-out, but for `declare`d names. Samples are kept for quantiles only when there is a retention time. Reads time only
-through the functions that it is given; bounded by `SERIES_MAX`.
+whole life of the agent, with quantiles of the last ten seconds. Only gauges expire after the retention time: Prometheus
+takes a counter that falls for a restart. Samples are kept for quantiles only when there is a retention time. Reads time
+only through the functions that it is given; bounded by `SERIES_MAX`.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Emit(Protocol):
 class Series:
     """One counter or one row of samples: the running interval and the whole life. `add` is for hot paths."""
 
-    __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "life_count", "life_total", "recent", "touched")
+    __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "life_count", "life_total", "recent")
 
     def __init__(self, kind: str, key: Key, emit: Emit | None, recent: SampleWindow | None = None) -> None:
         self.kind = kind
@@ -93,7 +93,6 @@ class Series:
         self._buffered: list[float] = []
         self.life_count = 0
         self.life_total = 0.0
-        self.touched = 0
         self.recent = recent
         self._emit = emit
 
@@ -140,7 +139,7 @@ class Series:
             if self.recent is not None:
                 self.recent.add_zeros(count)
 
-    def take(self, start: int) -> Aggregate | None:
+    def take(self) -> Aggregate | None:
         """What came since the last `take`, if anything; it now counts for the whole life too."""
         taken = self.current
         if not taken.count:
@@ -148,7 +147,6 @@ class Series:
         self._current = Aggregate()
         self.life_count += taken.count
         self.life_total += taken.total
-        self.touched = start
         return taken
 
 
@@ -225,6 +223,10 @@ class Registry:
         if self._emit is not None:
             self._emit("g", key, value)
 
+    def forget_gauge(self, name: str, **labels: str) -> None:
+        """Remove a gauge that no longer has a value, so that its last one is not shown until it expires."""
+        self._gauges.pop(self._key(name, labels, host=True), None)
+
     def count(self, name: str, value: float = 1.0, **labels: str) -> None:
         """Add to a counter."""
         self._now()
@@ -270,9 +272,10 @@ class Registry:
         for kind, rows in self._series.items():
             for series in rows.values():
                 running = series.current
-                if not running.count and (series.touched < oldest or not series.life_count):
-                    continue
                 total, count = series.life_total + running.total, series.life_count + running.count
+                # A counter is shown at 0 as soon as it exists, or `increase()` would miss its first rise.
+                if not count and kind != "c":
+                    continue
                 name, lines = family(series.key, "counter" if kind == "c" else "summary")
                 if kind == "c":
                     lines.append(text_format.value_line(name, series.key[1], total))
@@ -300,7 +303,7 @@ class Registry:
     def _complete(self, interval: Interval) -> None:
         for kind, into in (("c", interval.counters), ("ms", interval.samples)):
             for key, series in self._series[kind].items():
-                taken = series.take(interval.start)
+                taken = series.take()
                 if taken is not None:
                     into[key] = taken
 

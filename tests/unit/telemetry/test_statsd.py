@@ -64,7 +64,7 @@ def test_no_more_than_a_minute_is_kept_and_a_reader_gets_each_interval_once():
     assert [each.start for each in metrics.completed(found[-2].start)] == [found[-1].start]
 
 
-def test_prometheus_shows_what_is_declared_from_the_start_and_forgets_what_is_silent():
+def test_prometheus_shows_what_is_declared_from_the_start_and_no_counter_falls():
     wall, metrics = registry(declared=DECLARED, retention_s=60.0)
     assert "# TYPE consul_raft_apply counter\nconsul_raft_apply 0\n" in metrics.prometheus()
     assert (
@@ -75,9 +75,22 @@ def test_prometheus_shows_what_is_declared_from_the_start_and_forgets_what_is_si
     metrics.count("odd.name-with:signs/of all")
     assert "\nconsul_raft_apply 3\n" in metrics.prometheus()
     assert "\nconsul_odd_name_with:signs_of_all 1\n" in metrics.prometheus()
+    metrics.sample("kvs.apply", 2.0)
+    metrics.gauge("silent", 1)
     wall.ns += 90 * S
-    assert "\nconsul_raft_apply 0\n" in metrics.prometheus()
-    assert "odd_name" not in metrics.prometheus()
+    assert "\nconsul_raft_apply 3\n" in metrics.prometheus()
+    assert "\nconsul_odd_name_with:signs_of_all 1\n" in metrics.prometheus()
+    assert "\nconsul_kvs_apply_sum 2\nconsul_kvs_apply_count 1\n" in metrics.prometheus()
+    assert "silent" not in metrics.prometheus()
+
+
+def test_prometheus_shows_no_default_for_a_gauge_whose_zero_would_be_an_alarm():
+    _, metrics = registry(declared=DECLARED, retention_s=60.0)
+    assert "autopilot_healthy" not in metrics.prometheus()
+    metrics.gauge("autopilot.healthy", 1)
+    assert "\nconsul_autopilot_healthy 1\n" in metrics.prometheus()
+    metrics.forget_gauge("autopilot.healthy")
+    assert "autopilot_healthy" not in metrics.prometheus()
 
 
 def test_a_filter_given_later_holds_for_what_is_asked_then():
