@@ -33,8 +33,6 @@ from pyconsul_agent.structs.requests import KeyListRequest, KeyRequest, KVSReque
 from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 
 PREFIX = "/v1/kv/"
-CHUNKED_BYTES_MAX = 4 * 1024 * 1024
-"""compat: Consul checks the declared length only, and takes any chunked body; ours has a limit too."""
 RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
 RowT = TypeVar("RowT")
 
@@ -57,7 +55,6 @@ class KV:
                 blocking=True,
                 state="kv",
                 body_bytes_max=self._value_bytes_max,
-                chunked_bytes_max=CHUNKED_BYTES_MAX,
                 keeps_slashes=False,
                 decodes_body=False,
             )

@@ -87,7 +87,6 @@ class Bench:
                 (("GET", self.echo), ("PUT", self.echo)),
                 ANYONE,
                 body_bytes_max=10,
-                chunked_bytes_max=20,
             ),
         ]
 

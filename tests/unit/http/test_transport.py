@@ -272,11 +272,11 @@ def test_a_trailer_does_not_become_a_header():
     assert (request.body, request.headers.get("x-consul-token")) == (b"abc", None)
 
 
-def test_a_chunked_body_has_its_own_limit():
-    bench = send(chunked(20))
-    assert bench.requests[0].body == b"a" * 20
+def test_a_chunked_body_has_the_limit_of_any_other():
+    bench = send(chunked(10))
+    assert bench.requests[0].body == b"a" * 10
     assert bench.requests[0].body_length is None
-    bench = send(chunked(21))
+    bench = send(chunked(11))
     assert status_of(bench.answer) == b"HTTP/1.1 413 Request Entity Too Large"
     assert bench.requests == []
 

@@ -167,14 +167,14 @@ def framing(head: Head) -> None:
         head.length = int(length)
 
 
-def body_limit(target: Target, method: str, declared: int | None) -> int:
-    """How long a request's body may be."""
+def body_limit(target: Target, method: str) -> int:
+    """How long a request's body may be. compat: Consul checks only a declared length, and takes any chunked body."""
     route = target.route
     if route is None:
         return UNROUTED_BYTES_MAX
     if route.body_bytes_max is None:
         return STREAMED_BYTES_MAX if method in STREAMED_METHODS else UNROUTED_BYTES_MAX
-    return route.body_bytes_max if declared is not None else max(route.body_bytes_max, route.chunked_bytes_max)
+    return route.body_bytes_max
 
 
 def taken_whole(target: Target | Response, length: int) -> bool:

@@ -234,7 +234,7 @@ class RequestReader:
         head.target = self._pipeline.locate(head.url.decode("utf-8", "surrogateescape"), head.method)
         head.url = b""
         if isinstance(head.target, Target):
-            head.body_limit = body_limit(head.target, head.method, head.length)
+            head.body_limit = body_limit(head.target, head.method)
         if head.length is not None and head.length > head.body_limit:
             raise Refused(self._too_large(head, head.length))
         expect = head.headers.get("expect")

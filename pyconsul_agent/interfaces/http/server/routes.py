@@ -34,8 +34,6 @@ class Route(Record):
     body_bytes_max: int | None = 512 * 1024
     body_setting: str = "kv_max_value_size"
     """The setting that a refusal of a longer body names."""
-    chunked_bytes_max: int = 0
-    """A limit of its own for bodies whose length is not declared, where it is larger."""
     state: str = ""
     """The part of the state (see `Delegate.stamp`) that a GET without unusual consistency is a function of,
     with the request and its rights; its answer may be cached while that part is unchanged. Empty: never."""
