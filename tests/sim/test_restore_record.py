@@ -53,6 +53,16 @@ def test_the_journal_stays_readable_names_who_restored_and_cannot_be_followed_ac
     simulate(scenario)
 
 
+def test_a_caller_that_may_read_nothing_does_not_learn_of_a_restore():
+    async def scenario(site):
+        api = await site.server()
+        await restore_over_a_write(api)
+        assert len(await changes(api, "kind=restore")) == 1
+        assert (await api.ok("GET /v1/changes?kind=restore", token=""))["Changes"] == []
+
+    simulate(scenario)
+
+
 def test_without_the_list_of_gaps_no_reader_crosses_one():
     """An earlier release does not read that list."""
 

@@ -77,6 +77,7 @@ class Selection:
             (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEYS),  # no row is looked at in vain
             (rights.nodes.highest < READ, ~CATALOG),
             (not rights.acl_read(), ~ACL),
+            (not _sees_restores(rights), ~RESTORE),
         ):
             if is_asked:
                 self.forms &= forms
@@ -246,6 +247,11 @@ class Selection:
             return {}
         value = version[2] if self._request.values else None
         return {"previous_index": version[0], "previous_flags": version[1], "previous_value": value}
+
+
+def _sees_restores(rights: Authorizer) -> bool:
+    """Return whether the caller may read anything that a restore replaces, or the state of the cluster."""
+    return max(rights.keys.highest, rights.nodes.highest) >= READ or rights.acl_read() or rights.operator_read()
 
 
 def _readable(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
