@@ -404,11 +404,25 @@ def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
         site.world.network.partition([[sick.host], [node.host for node in site.nodes.values() if node is not sick]])
         await site.restart(sick.name)
         await site.cluster.until("it leads", lambda: sick.is_leader, 30)  # if the leader is heard first, it follows
+
+        async def named(observer, kind):
+            return {each["Node"] for each in await site.findings(observer) if each["Kind"] == kind}
+
+        # While only gossip gets through, it cannot compare logs with the real leader, and goes on leading.
         site.world.network.heal()
+        for server in site.cluster.servers:
+            if server is not sick:
+                site.world.network.block_port(server.host, sick.host, 8300)
         await asyncio.sleep(NAMED_WITHIN_S)
         for name in site.nodes:
-            found = await site.findings(name)
-            assert {each["Node"] for each in found if each["Kind"] == "several-leaders"} == {leader.name, sick.name}
+            assert await named(name, "several-leaders") == {leader.name, sick.name}
+
+        site.world.network.heal()
+        await asyncio.sleep(NAMED_WITHIN_S)
+        assert (leader.is_leader, sick.is_leader) == (True, False)
+        for name in site.nodes:
+            assert await named(name, "stray-server") == {sick.name}
+            assert await named(name, "several-leaders") == set()
 
     simulate(scenario, names=("s1", "s2", "s3", "c1"))
 
