@@ -83,7 +83,7 @@ class Enrollment:
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
         if options.server:
-            self._identity_store.sign_own(trust, self._lifetime_s)
+            self._identity_store.sign_own(trust, self._lifetime_s, options.enrollment.https_names)
         else:
             self._use(identity.grant)
 
@@ -96,9 +96,18 @@ class Enrollment:
         """The part of a server."""
         self._backups = make_backups(self._options, core, self._identity_store)
         self._service = EnrollmentService(
-            core, remote, is_ready, self._identity_store, self._lifetime_s, self._earlier, self._backups
+            core,
+            remote,
+            is_ready,
+            self._identity_store,
+            self._lifetime_s,
+            self._earlier,
+            self._backups,
+            https_names=self._options.enrollment.https_names,
+            keys_changed=self._peers.cut_refused,
         )
         self._peers.is_client = self._service.is_client
+        self._peers.is_enrolled = self._service.is_enrolled
         return self._service
 
     def backup_status(self) -> BackupStatus:

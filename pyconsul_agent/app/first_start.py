@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
 
 from pyconsul_agent.agent.persist import lock_data_dir
-from pyconsul_agent.app import recovered_start, restore
+from pyconsul_agent.app import recovered_start, reenrollment, restore
 from pyconsul_agent.app.earlier_cluster import founded_already, refuse_living_servers
 from pyconsul_agent.app.joins import Find, finder
 from pyconsul_agent.config.enrolled import stored_identity
@@ -60,6 +61,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
             await refuse_living_servers(census, options.node_name)
             identity = _founded(options, env, key)
         try:
+            reenrollment.keep_token(env.files, options.data_dir, identity, options.enrolled.join_token)
             write_identity(env.files, path, identity)
         except OSError as error:
             raise ConfigError(f"cannot store the enrollment: {reason_of(error)}; mend that and start again") from None
@@ -78,11 +80,15 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
 async def _later_start(options: Options, env: Env, log: Log) -> None:
     """Do what must precede Raft on a machine that is enrolled already. Raises ConfigError or Removed."""
     refuse_if_stopped(env.files, options.data_dir)
-    _report_unused_token(options, env, log)
+    if not reenrollment.is_due(options, env.files):
+        _report_unused_token(options, env, log)
     if options.enrolled is not None and options.enrolled.is_trial:
         log.warn(TRIAL_NOTICE)
     elif env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
         _begin_anew(options.data_dir, env, log)
+    elif reenrollment.is_due(options, env.files):
+        seeds = seeds_of(options, env, finder(options, env, log))
+        await reenrollment.enroll_again(options, env, log, seeds, partial(exchange_of, options, env))
     elif options.server and recovered_start.is_requested(env.files, options.data_dir):
         key = own_key(env.files, options.data_dir, make=False)
         await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key))

@@ -129,7 +129,7 @@ class Command:
     flags: tuple[Flag, ...] = ()
     groups: str = ""
     flags_follow: bool = False
-    """Whether flags may also stand behind its one argument."""
+    """Whether flags may also stand behind its arguments."""
 
     def all_flags(self) -> tuple[Flag, ...]:
         """Own flags and shared ones."""

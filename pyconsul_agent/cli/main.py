@@ -91,8 +91,11 @@ COMMANDS: dict[str, Entry] = {
     "cluster": Entry("Manages an enrolled cluster", group_usage=_SUB, help="For a cluster founded with `agent -init`."),
     "cluster prepare": Entry("Makes the files with which all machines start at once", "cluster_prepare:PREPARE"),
     "cluster credentials": Entry("Writes files for what cannot enroll", "cluster_credentials:CREDENTIALS"),
-    "cluster remove": Entry("Removes a machine and replaces what it knew", "cluster:REMOVE"),
+    "cluster machines": Entry("Lists the enrolled machines, including absent ones", "cluster_machines:MACHINES"),
+    "cluster remove": Entry("Removes a stolen machine and replaces what it knew", "cluster:REMOVE"),
+    "cluster retire": Entry("Retires machines that are gone, and frees their names", "cluster_machines:RETIRE"),
     "cluster rotate": Entry("Replaces a secret of the cluster", group_usage=_SUB, help="No request fails meanwhile."),
+    "cluster rotate admin": Entry("Replaces admin.token", "cluster:ROTATE_ADMIN"),
     "cluster rotate backup": Entry("Replaces the key of the backups", "cluster_backup_key:ROTATE_BACKUP"),
     "cluster rotate ca": Entry("Replaces the agents' certificate authority", "cluster:ROTATE_CA"),
     "cluster rotate gossip": Entry("Replaces the gossip key", "cluster:ROTATE_GOSSIP"),
@@ -347,7 +350,8 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     try:
         context.given, rest = parse(flags, arguments)
         if command.flags_follow and rest:
-            later, rest[1:] = parse(flags, rest[1:])
+            end = next((at for at in range(1, len(rest)) if rest[at].startswith("-")), len(rest))
+            later, rest[end:] = parse(flags, rest[end:])
             context.given = {**context.given, **later}
     except HelpAsked:
         context.out.write(context.usage)

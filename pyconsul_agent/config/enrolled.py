@@ -6,13 +6,15 @@ import posixpath
 from collections.abc import Mapping
 from typing import Any
 
+from pyconsul_agent.config.https_names import check_https_names
 from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Enrolled, Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import ConfigError, DecodeError, reason_of
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
-from pyconsul_agent.wire.enrollment import NewerFormat, decode_identity, terms_file
+from pyconsul_agent.wire.enrollment import EXTRAS_FILE, NewerFormat, decode_identity, terms_file
 from pyconsul_agent.wire.join_token import parse_join_token
 
 CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
@@ -57,9 +59,12 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
     path = f"{data_dir}/{IDENTITY_FILE}"
     try:
         data = files.read(path, bytes_max=IDENTITY_BYTES_MAX)
-        identity = decode_identity(data)
+        extras = b""
+        if files.exists(f"{data_dir}/{EXTRAS_FILE}"):
+            extras = files.read(f"{data_dir}/{EXTRAS_FILE}", bytes_max=IDENTITY_BYTES_MAX)
+        identity = decode_identity(data, extras=extras)
         if files.exists(terms := f"{data_dir}/{terms_file(identity.grant.trust.restored)}"):
-            identity = decode_identity(data, files.read(terms, bytes_max=IDENTITY_BYTES_MAX))
+            identity = decode_identity(data, files.read(terms, bytes_max=IDENTITY_BYTES_MAX), extras)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -70,7 +75,7 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
         identity = Identity()
     trust = identity.grant.trust
     if identity.grant.role not in (SERVER, CLIENT) or not (trust.authorities and trust.gossip_keys):
-        raise ConfigError(f"{path} is damaged: run `cluster remove` for this node, empty {data_dir} and enroll again")
+        raise ConfigError(f"{path} is damaged: run `cluster retire` for this node, empty {data_dir} and enroll again")
     return identity
 
 
@@ -98,13 +103,16 @@ def enrolled(
             )
         if trial and not identity.is_trial:
             raise ConfigError(f"-trial: {data_dir} is that of an enrolled machine: use an empty data directory")
-        return Enrolled(
+        found = Enrolled(
             role=identity.grant.role,
             is_trial=identity.is_trial,
             address=stored_address(files, data_dir),
             servers=identity.servers,
             unused_token=_unused_token(files, environ, token, token_file),
         )
+        if found.role == CLIENT and role_of_token(found.unused_token) == SERVER:  # a promotion
+            return replace(found, role=SERVER, join_token=found.unused_token or "", unused_token=None)
+        return found
     is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
     if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
         flag = "-init" if init else "-join-token"
@@ -119,6 +127,14 @@ def enrolled(
     except DecodeError as error:
         reason = error.reason if text and text.strip() else "it is empty"
         raise ConfigError(f"the join token is not valid, {reason}: copy all that `cluster token` prints") from None
+
+
+def role_of_token(text: str | None) -> str:
+    """Return the role that a join token names; empty if the text is not one."""
+    try:
+        return parse_join_token(text or "").role
+    except DecodeError:
+        return ""
 
 
 def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
@@ -151,6 +167,7 @@ def refuse_conflicts(options: Options, role: str) -> None:
         raise ConfigError(f"this machine is enrolled as a {role}, as its join token says: leave `server` out")
     if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:
         raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
+    check_https_names(options.enrollment.https_names, options.datacenter, options.domain)
     retain, interval_s = options.backup.retain, options.backup.interval
     if (retain is not None and retain < 1) or not (interval_s == 0 or interval_s >= BACKUP_S_MIN):
         raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")

@@ -351,6 +351,7 @@ class EnrollmentOptions(Record, kw_only=True):
 
     certificate_ttl: float = duration(168 * HOUR_S)
     ca_copy: str = text()
+    https_names: tuple[str, ...] = texts()
 
 
 class S3Options(Record, kw_only=True):

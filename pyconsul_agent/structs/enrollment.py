@@ -31,6 +31,11 @@ GENERATION_TAG = "enrolled"
 """The gossip tag with the generation of the trust that a machine has stored."""
 PROOF_TAG = "proof"
 """The gossip tag of a machine whose release signs a server's nonce. It is set together with GENERATION_TAG."""
+EPHEMERAL = "ephemeral"
+"""Like a role, the first label of a name in the certificate of an ephemeral machine."""
+RETIRE_AFTER_S_MIN, RETIRE_AFTER_S_MAX = 1, 365 * 86400
+UNDECIDED = "it is not certain yet that the machine is gone"
+"""Part of the error that a caller should retry: gossip needs a few seconds to notice a crash."""
 FORMAT = 1
 """The newest format of `enrollment.json` and of the trust that this release reads: see `wire.enrollment`."""
 
@@ -91,6 +96,12 @@ class Trust(GoStruct):
     restored: int = wire("Restored", default=0)
     """The generation with which `-init -restore` or `operator recover` last began the cluster anew."""
     takeover: Takeover = wire("Takeover", default=Takeover())
+    admin_salt: str = wire("AdminSalt", default="", secret=True, json_omit=True)
+    """Changed by `cluster rotate admin`. With the last seed, it determines `admin.token`."""
+    horizon: int = wire("Horizon", default=0, json_omit=True)
+    """The generation that last dropped old keys from `removed`; 0 if none did."""
+    lasting: tuple[str, ...] = wire("Lasting", default=(), json_omit=True)
+    """The keys in `removed` that are not dropped: those of servers and of `cluster credentials`."""
 
 
 class Machine(GoStruct):
@@ -105,6 +116,22 @@ class Machine(GoStruct):
     """Only of credentials: when their files end, and a digest of the cluster's secrets in them."""
     signs_nonce: bool = wire("SignsNonce", default=False, json_omit=True)
     """Whether it has signed a server's nonce. From then on, a request without one may be a replay."""
+    retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
+    """Of an ephemeral machine: how long it may be absent. 0 for all others."""
+    last_contact: int = wire("LastContact", default=0, json_omit=True)
+    release: str = wire("Release", default="", json_omit=True)
+    """Both are written when it has gone absent, since gossip forgets them."""
+
+
+class Departures(GoStruct):
+    """What remains of the retired machines. Unlike a change of the trust, a change of it is sent to no client."""
+
+    count: int = wire("Count", default=0)
+    """Grows with each retirement and each ephemeral token, so that a restored state can be recognized as older."""
+    names: tuple[str, ...] = wire("Names", default=())
+    """The last names that an operator has retired, in lower case."""
+    gossip_key: str = wire("GossipKey", default="")
+    """A digest of the newest gossip key that a retired machine may know."""
 
 
 class StoredJoinToken(GoStruct):
@@ -115,6 +142,10 @@ class StoredJoinToken(GoStruct):
     digest: str = wire("Digest", default="", secret=True)
     ends: int = wire("Ends", default=0)
     uses_max: int = wire("UsesMax", default=0)
+    spent: int = wire("Spent", default=0, json_omit=True)
+    """Uses that no machine's row records any more. An ephemeral token gets its uses back instead."""
+    retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
+    """Greater than 0 for an ephemeral token."""
 
 
 class Grant(GoStruct):
@@ -127,6 +158,8 @@ class Grant(GoStruct):
     agent_token: str = wire("AgentToken", default="", secret=True)
     dns_token: str = wire("DNSToken", default="", secret=True)
     trust: Trust = wire("Trust", default=Trust())
+    voucher: str = wire("Voucher", default="", secret=True, json_omit=True)
+    """A client's proof of its enrollment: see `runtime.enrollment.vouchers`."""
 
 
 class Identity(GoStruct):
@@ -187,6 +220,9 @@ class GrantRequest(GoStruct):
     """Instead of asking for a grant, reports to a restored server that the earlier cluster is alive."""
     recovery: str = wire("Recovery", default="")
     """Set by a survivor of `operator recover` that asks another one: see `Takeover.recovery`."""
+    voucher: str = wire("Voucher", default="", secret=True)
+    promotes: bool = wire("Promotes", default=False)
+    """Set by an enrolled client that brings a join token for servers."""
 
 
 class GrantReply(GoStruct):
@@ -195,6 +231,8 @@ class GrantReply(GoStruct):
     grant: Grant | None = wire("Grant", default=None)
     refusal: str = wire("Refusal", default="")
     is_removed: bool = wire("Removed", default=False)
+    is_retired: bool = wire("Retired", default=False)
+    """The machine is ephemeral, and should enroll again with a new key."""
 
 
 GREET = Method("Enrollment.Greet", Empty, Greeting)
@@ -212,6 +250,8 @@ class AdmitRequest(WriteRequest):
     fingerprint: str = wire("Fingerprint", default="")
     secret: bytes = wire("Secret", default=b"", secret=True)
     signs_nonce: bool = wire("SignsNonce", default=False)
+    voucher: str = wire("Voucher", default="", secret=True)
+    promotes: bool = wire("Promotes", default=False)
 
 
 class OperatorRequest(WriteRequest):
@@ -222,6 +262,7 @@ class OperatorRequest(WriteRequest):
     uses: int = wire("Uses", default=0)
     role: str = wire("Role", default="")
     csr: str = wire("CSR", default="")
+    retire_after_s: int = wire("RetireAfter", default=0)
 
 
 class Credentials(GoStruct):
@@ -247,6 +288,7 @@ class JoinTokenInfo(GoStruct):
     uses: int = wire("Uses", default=0)
     uses_max: int = wire("UsesMax", default=0)
     token: str = wire("Token", default="", secret=True, json_omit=True)
+    retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
 
 
 class JoinTokens(GoStruct):
@@ -263,6 +305,28 @@ class MachineProgress(GoStruct):
     is_alive: bool = wire("Alive", default=False)
     is_current: bool = wire("Current", default=False)
     ends: int = wire("Ends", default=0, json_omit=True)
+    release: str = wire("Release", default="", json_omit=True)
+    last_contact: int = wire("LastContact", default=0, json_omit=True)
+    join_token: str = wire("JoinToken", default="", json_omit=True)
+    retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
+
+
+class Retired(GoStruct):
+    """The result of `cluster retire` for one machine. `role` is empty if it had been retired before."""
+
+    name: str = wire("Name", default="")
+    role: str = wire("Role", default="")
+
+
+class RemovalPlan(GoStruct):
+    """What `cluster remove` would do. `role` is empty if the removal is under way."""
+
+    name: str = wire("Name", default="")
+    role: str = wire("Role", default="")
+    is_alive: bool = wire("Alive", default=False)
+    revoked_tokens: tuple[str, ...] = wire("RevokedTokens", default=())
+    ended_credentials: tuple[str, ...] = wire("EndedCredentials", default=())
+    """The names of the other holders of `cluster credentials` that would need new files."""
 
 
 class Progress(GoStruct):
@@ -281,10 +345,14 @@ class Progress(GoStruct):
 
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)
 REMOVE = Method("Enrollment.Remove", OperatorRequest, Progress, write=True)
+PLAN_REMOVAL = Method("Enrollment.PlanRemoval", OperatorRequest, RemovalPlan)
+RETIRE = Method("Enrollment.Retire", OperatorRequest, Retired, write=True)
 ROTATE = Method("Enrollment.Rotate", OperatorRequest, Progress, write=True)
 TAKE_OVER = Method("Enrollment.TakeOver", OperatorRequest, Progress, write=True)
 ISSUE = Method("Enrollment.Issue", OperatorRequest, Credentials, write=True)
 ADMIT = Method("Enrollment.Admit", AdmitRequest, GrantReply, write=True)
 TOKEN_CREATE = Method("Enrollment.TokenCreate", OperatorRequest, JoinTokenInfo, write=True)
+EPHEMERAL_TOKEN_CREATE = Method("Enrollment.EphemeralTokenCreate", OperatorRequest, JoinTokenInfo, write=True)
+"""A method of its own, because a leader of 0.3.0 would ignore `RetireAfter` and create an ordinary token."""
 TOKEN_LIST = Method("Enrollment.TokenList", OperatorRequest, JoinTokens)
 TOKEN_REVOKE = Method("Enrollment.TokenRevoke", OperatorRequest, JoinTokenInfo, write=True)

@@ -2,7 +2,7 @@
 
 Release 0.3.0 refuses unknown fields, and reads only the first JSON value of a text. It must go on reading what this
 release writes, during an upgrade and after a rollback. So a row holds its later fields in a second JSON value, and
-`enrollment.json`, which other programs read too, holds them in a second file. `Format` is written from format 2 on.
+`enrollment.json`, which other programs read too, holds them in other files. `Format` is written from format 2 on.
 """
 
 from __future__ import annotations
@@ -12,13 +12,19 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct
-from pyconsul_agent.structs.enrollment import FORMAT, Identity
+from pyconsul_agent.structs.enrollment import FORMAT, Grant, Identity
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse, scan
 
 StructT = TypeVar("StructT", bound=GoStruct)
 
-LATER_FIELDS = ("Format", "Takeover", "SignsNonce")
+LATER_TRUST_FIELDS = ("AdminSalt", "Horizon", "Lasting")
+LATER_FIELDS = (
+    *("Format", "Takeover", "SignsNonce", "RetireAfter", "LastContact", "Release", "Spent"),
+    *LATER_TRUST_FIELDS,
+)
+EXTRAS_FILE = "enrollment.extras"
+"""Holds a client's voucher, or a server's LATER_TRUST_FIELDS."""
 
 
 class NewerFormat(DecodeError):
@@ -59,11 +65,23 @@ def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
     trust = fields["Grant"]["Trust"]
     terms = {"Takeover": trust.pop("Takeover"), "Recovering": fields.pop("Recovering", False)}
     del fields["Format"], trust["Format"]
+    fields["Grant"].pop("Voucher", None)
+    for name in LATER_TRUST_FIELDS:
+        trust.pop(name, None)
     return _pretty(fields), _pretty(terms) if identity.grant.trust.takeover.began else b""
 
 
-def decode_identity(data: bytes, terms: bytes = b"") -> Identity:
-    """Read what `encode_identity` returns. Raises NewerFormat or ValueError."""
+def encode_extras(grant: Grant) -> bytes:
+    """Return the content of EXTRAS_FILE, which is empty if none is needed."""
+    trust = parse(gojson.encode(grant.trust))
+    later = {name: trust[name] for name in LATER_TRUST_FIELDS if name in trust}
+    if not later and not grant.voucher:
+        return b""
+    return _pretty({"Generation": grant.trust.generation, "Voucher": grant.voucher, "Trust": later})
+
+
+def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Identity:
+    """Read what `encode_identity` and `encode_extras` return. Raises NewerFormat or ValueError."""
     fields = parse(data)
     _check_format("it", fields)
     try:
@@ -72,6 +90,11 @@ def decode_identity(data: bytes, terms: bytes = b"") -> Identity:
         if terms:
             later = parse(terms)
             trust["Takeover"], fields["Recovering"] = later["Takeover"], later["Recovering"]
+        if extras:
+            later = parse(extras)
+            fields["Grant"]["Voucher"] = later["Voucher"]
+            if later["Generation"] >= trust["Generation"]:  # otherwise 0.3.0 has written the trust since
+                trust.update(later["Trust"])
     except (KeyError, TypeError):
         raise ValueError("a field is missing") from None
     return decode(Identity, fields)

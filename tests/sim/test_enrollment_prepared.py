@@ -41,7 +41,7 @@ def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster()
         assert prepared.authority.key not in [each["Key"] for each in site.grant(first)["Trust"]["Authorities"]]
         first.kill()
         again = founder(site, prepared, name="n1")
-        assert "exists already, with a server at 10.0.0.2:8300: run `cluster remove n1`" in await site.refusal(again)
+        assert "exists already, with a server at 10.0.0.2:8300: run `cluster retire n1`" in await site.refusal(again)
 
         for node in others:
             node.kill()

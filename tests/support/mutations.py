@@ -300,7 +300,7 @@ MUTANTS = (
     Mutant("removed_machine_keeps_its_token", "server/enrollment/tokens.py", "if each.secret_id not in wanted and is_of_enrollment(each)]", "if False]", "storms"),
     Mutant("removed_server_keeps_its_ca", "server/enrollment/stages.py", "gossip=True, ca=of_server", "gossip=True, ca=False", "rotation"),
     Mutant("removed_key_keeps_its_connections", "runtime/enrollment/peers.py", "                transport.abort()", "                pass", "rotation"),
-    Mutant("token_names_a_ca_that_no_server_shows", "server/enrollment/admission.py", "if trust.stage == SWITCH else", "if False else", "rotation"),
+    Mutant("token_names_a_ca_that_no_server_shows", "server/enrollment/join_tokens.py", "if trust.stage == SWITCH else", "if False else", "rotation"),
     Mutant("removed_name_stays_a_failed_member", "server/enrollment/rotation.py", "if is_gone and self", "if False and self", "rotation"),
     Mutant("forgotten_server_keeps_its_vote", "server/enrollment/rotation.py", "if info is None and id_ not in its]", "if False]", "rotation"),
     Mutant("secret_sent_to_any_server", "runtime/enrollment/exchange.py", "if not is_trusted:", "if False:", "enrollment"),

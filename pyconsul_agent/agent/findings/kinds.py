@@ -31,7 +31,7 @@ _NEW_CERTIFICATE = Kind("Give the agent a new certificate and reload it.")
 _NEW_CA = Kind("Make a new CA, give every agent its file and a certificate of it, and reload them.")
 _ROTATE = Kind("Rotate the CA with `connect ca set-config`, or repair the provider that renews its intermediate.")
 _NEW_CREDENTIALS = Kind(
-    "Give its holder new files from `cluster credentials -renew`, or run `cluster remove` for it.",
+    "Give its holder new files from `cluster credentials -renew`, or run `cluster retire` for it.",
     public="Files of `cluster credentials` have ended, or will soon; `cluster credentials -list` names them.",
 )
 _CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate is valid.")
@@ -146,7 +146,7 @@ _RENEWS = (
     "An enrolled agent renews its certificate by itself: check its clock, that it reaches a server's port 8300, and "
     "its log. A certificate file of its configuration needs a new one and a reload."
 )
-_OR_REMOVE = "If it is gone for good, run `cluster remove` for it."
+_OR_REMOVE = "If it is gone for good, run `cluster retire` for it."
 ENROLLED_ACTIONS: Mapping[str, str] = {
     "certificate-expired": _RENEWS,
     "certificate-expiring": _RENEWS,

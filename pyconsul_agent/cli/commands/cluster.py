@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -16,7 +17,7 @@ from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.errors import DecodeError, NoLeader
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.wire.go.gotypes import parse_duration
+from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
 
 ADMIN_FILE = "admin.token"
@@ -28,8 +29,11 @@ QUIET_POLLS = 20
 NO_LEADER = str(NoLeader())
 UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  (an error message)
 REMOVAL_REPEATS_MAX = 6
+ADMIN_POLLS_MAX = 40
+OLDER_RELEASE = "this agent or a server runs release 0.3.0, which cannot do this: upgrade it"
 START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
+LATER_ROUTES = ("removal-plan", "retirement")
 STAGES = {
     "shut": "Shutting the machine out",
     "spread": "Handing out the new secrets",
@@ -61,6 +65,8 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
     cause = answer.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
     if answer.status == 403:
         cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or give a token with acl:write"])
+    elif answer.status == 404 and name in LATER_ROUTES:
+        cause = f"either {OLDER_RELEASE}, or the cluster was not founded with `agent -init`"
     elif answer.status == 404:
         cause = "this agent is not enrolled: its cluster was not founded with `agent -init`"
     elif NO_LEADER in cause:
@@ -71,7 +77,7 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
 def run_token(context: Context, arguments: Sequence[str]) -> int:
     """Make a join token, list them, or revoke one."""
     at_most(arguments, 0)
-    making = context.given.keys() & {"server", "ttl", "uses"}
+    making = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
     if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
         raise Failure("-list, -revoke and the flags of a new token exclude each other")
     with failing("Error", APIError):
@@ -83,16 +89,36 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
         else:
             role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
             wanted = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
-            context.say(_new_token(context, wanted))
+            if retire_after_s := _retire_after_s(context):
+                wanted["RetireAfter"] = retire_after_s
+            made = _new_token(context, wanted)
+            if retire_after_s and not made.get("RetireAfter"):  # an agent of 0.3.0 has made an ordinary token
+                ask(context, "DELETE", "tokens", {"Subject": made["ID"]})
+                raise Failure(f"Error: {OLDER_RELEASE}")
+            context.say(made["Token"])
     return 0
 
 
-def _new_token(context: Context, wanted: Mapping[str, object]) -> str:
+def _retire_after_s(context: Context) -> int:
+    """Return the time after which the new token's machines are retired; 0 unless it is ephemeral."""
+    if not context.on("ephemeral"):
+        if "retire-after" in context.given:
+            raise Failure("-retire-after needs -ephemeral")
+        return 0
+    if context.on("server"):
+        raise Failure("-ephemeral is for clients only, and cannot be combined with -server")
+    retire_after_s = int(seconds(parse_duration(context.text("retire-after"))))
+    if retire_after_s < 1:
+        raise Failure("-retire-after must be at least 1s")
+    return retire_after_s
+
+
+def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
     """Waits for a first server that was just started: for its port, its election, and then its admin.token."""
     deadline, refusals = time.monotonic() + START_S_MAX, 0
     while True:
         try:
-            return str(ask(context, "POST", "tokens", wanted)["Token"])
+            return ask(context, "POST", "tokens", wanted)
         except APIError as error:
             if error.status == 403 and not context.api().connection.token:
                 refusals += 1
@@ -118,6 +144,12 @@ def utc(unix_seconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_seconds))
 
 
+def span(duration_s: int) -> str:
+    """Return a duration as a flag takes it, without the units that are zero at its end."""
+    text = format_duration(duration_s * 10**9)
+    return text.replace("m0s", "m").replace("h0m", "h") if duration_s % 60 == 0 else text
+
+
 def state_of_files(holder: Mapping[str, Any]) -> str:
     """What an operator must know of a holder of credentials."""
     if holder["Current"]:
@@ -129,7 +161,10 @@ def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
     rows = [["ID", "Role", "Expires", "Uses"]]
     for each in tokens:
         most = f" of {each['UsesMax']}" if each["UsesMax"] else ""
-        rows.append([each["ID"], each["Role"], utc(each["Ends"]), f"{each['Uses']}{most}"])
+        role = each["Role"]
+        if each.get("RetireAfter"):
+            role += f" (ephemeral, {span(each['RetireAfter'])})"
+        rows.append([each["ID"], role, utc(each["Ends"]), f"{each['Uses']}{most}"])
     return columnize(rows)
 
 
@@ -138,6 +173,12 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 1:
         return context.misused("The name of one node is needed")
     with failing("Error", APIError):
+        if context.on("dry-run"):
+            context.say(_removal_plan(context, arguments[0]))
+            context.say("Nothing was changed (-dry-run).")
+            return 0
+        if context.stdin.isatty() and not context.on("yes") and not _is_confirmed(context, arguments[0]):
+            return context.complain("Nothing was removed.")
         begun = _begin_removal(context, arguments[0])
     if exposed := begun["ExposedTokens"]:
         context.say("A server knows every token. Replace these, then run `cluster rotate` for ca and gossip:")
@@ -159,6 +200,40 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
+def _removal_plan(context: Context, name: str) -> str:
+    """Describe what the removal would do. Raises APIError if it would be refused."""
+    plan = ask(context, "POST", "removal-plan", {"Subject": name})
+    if not plan["Role"]:
+        return f"The removal of {name} is under way."
+    effects = ["invalidate its key and its certificate"]
+    if plan["Alive"]:
+        effects.append("stop its agent, which is running")
+    if plan["Role"] == "server":
+        effects.append(f"replace the CA, the gossip key, {ADMIN_FILE} and the agents' tokens")
+    elif plan["Role"] != "https":
+        effects.append("replace the gossip key")
+    if revoked := plan["RevokedTokens"]:
+        effects.append(f"revoke these join tokens: {', '.join(revoked)}")
+    if ended := plan["EndedCredentials"]:
+        effects.append(f"invalidate the files of `cluster credentials` for: {', '.join(ended)}")
+    lines = [f"Removing {plan['Name']} ({plan['Role']}) will:", *(f"  - {each}" for each in effects)]
+    lines.append(f"If it is gone and was not stolen, `cluster retire {plan['Name']}` frees its name without all this.")
+    return "\n".join(lines)
+
+
+def _is_confirmed(context: Context, name: str) -> bool:
+    """Show the plan on the terminal, and ask."""
+    try:
+        plan = _removal_plan(context, name)
+    except APIError as error:
+        if error.status != 404 and "older release" not in str(error):
+            raise
+        plan = f"Removing {name} revokes its join token and replaces the secrets that it knew."
+    context.err.write(f"{plan}\nRemove {name}? [y/N] ")
+    context.err.flush()
+    return context.stdin.readline().strip().lower() in (b"y", b"yes")
+
+
 def _begin_removal(context: Context, name: str) -> Any:
     """Asked again after a failure: the answer may have been on its way through the server that is cut off."""
     for _ in range(REMOVAL_REPEATS_MAX):
@@ -178,6 +253,27 @@ def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
         begun = ask(context, "POST", "rotation", {"Subject": subject})
     _follow(context, begun)
     context.say(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
+    return 0
+
+
+def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
+    """Replace admin.token, and wait until the running servers have written the new one."""
+    at_most(arguments, 0)
+    with failing("Error", APIError):
+        try:
+            progress = ask(context, "POST", "rotation", {"Subject": "admin"})
+        except APIError as error:
+            if "only gossip and ca" in str(error):
+                raise Failure(f"Error: {OLDER_RELEASE}") from None
+            raise
+    generation = progress["Generation"]
+    with suppress(TokenReplaced):  # this command was given the old token, not the file that the server rewrites
+        for _ in range(ADMIN_POLLS_MAX):
+            progress = _next_progress(context, generation)
+            if all(each["Current"] for each in progress["Machines"] if each["Role"] == "server" and each["Alive"]):
+                break
+    context.say(f"Replaced {ADMIN_FILE}. The old token no longer works.")
+    context.say("The new one is in the data directory of each server. Update your own copies.")
     return 0
 
 
@@ -238,12 +334,25 @@ def _next_progress(context: Context, generation: int) -> Any:
 _GOES_ON = "The servers go on if this command is interrupted; repeated meanwhile, it shows their progress again."
 REMOVE = Command(
     "consul cluster remove [options] NODE",
-    "Ends a machine's membership, certificate and tokens, and replaces the gossip key. For a server it also replaces "
-    f"the CA, {ADMIN_FILE} and the agents' tokens, and revokes all join tokens. {_GOES_ON}",
+    "Removes a stolen machine: invalidates its certificate and tokens, revokes the join token that it came with, and "
+    f"replaces the gossip key. For a server it also replaces the CA, {ADMIN_FILE} and the agents' tokens, and revokes "
+    "all join tokens. For a machine that is just gone, use `cluster retire`. On a terminal it asks for confirmation. "
+    + _GOES_ON,
     run_remove,
-    (DATA_DIR,),
+    (
+        DATA_DIR,
+        Flag("dry-run", "bool", "Show what the removal would do, and change nothing."),
+        Flag("yes", "bool", "Do not ask for confirmation."),
+    ),
     groups="C",
     flags_follow=True,
+)
+ROTATE_ADMIN = Command(
+    "consul cluster rotate admin [options]",
+    f"Replaces {ADMIN_FILE} on all servers. The old token stops working at once. No other token changes.",
+    run_rotate_admin,
+    (DATA_DIR,),
+    groups="C",
 )
 ROTATE_CA = Command(
     "consul cluster rotate ca [options]",
@@ -265,7 +374,9 @@ TOKEN = Command(
     run_token,
     (
         DATA_DIR,
+        Flag("ephemeral", "bool", "Make a token for images and autoscaling, whose clients are retired automatically."),
         Flag("list", "bool", "List the join tokens that have not expired."),
+        Flag("retire-after", "duration", "With -ephemeral: how long a machine may be gone before it is retired.", "1h"),
         Flag("revoke", "string", "Revoke a join token, given by its ID or whole.", shown="id"),
         Flag("server", "bool", "Make a token for servers, not for clients."),
         Flag("ttl", "duration", "How long machines can enroll with it.", "24h"),

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.errors import Disconnected
+from pyconsul_agent.errors import Disconnected, UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
@@ -34,6 +34,8 @@ class EnrollmentEndpoints:
             Route(f"{PREFIX}backup-key", (("GET", self.backup_key), ("PUT", self.set_backup_key)), access),
             Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
             Route(f"{PREFIX}machines", (("GET", self.machines), ("DELETE", self.remove)), access),
+            Route(f"{PREFIX}removal-plan", (("POST", self.plan_removal),), access),
+            Route(f"{PREFIX}retirement", (("POST", self.retire),), access),
             Route(f"{PREFIX}rotation", (("POST", self.rotate),), access),
             Route(f"{PREFIX}takeover", (("POST", self.take_over),), access),
             Route(f"{PREFIX}tokens", (("GET", self.tokens), ("POST", self.create), ("DELETE", self.revoke)), access),
@@ -57,17 +59,23 @@ class EnrollmentEndpoints:
 
     async def remove(self, request: Request) -> Response:
         """On an enrolled agent: begin the removal of the machine that `Subject` names."""
-        asked = _body(request)
-        if asked.subject.lower() == self._defaults.node_name.lower():
-            raise bad_request("an agent cannot follow its own removal: ask that of another machine")
+        asked = self._of_another_machine(request)
         # The answer may be on its way through the server that is cut off. Asked again, the leader tells the progress.
         for _ in range(REMOVAL_REPEATS_MAX):
             with suppress(Disconnected):
                 return await self._answer(request, enrollment.REMOVE, asked)
         return await self._answer(request, enrollment.REMOVE, asked)
 
+    async def plan_removal(self, request: Request) -> Response:
+        """On an enrolled agent: what the removal of the machine `Subject` would do. It changes nothing."""
+        return await self._answer(request, enrollment.PLAN_REMOVAL, self._of_another_machine(request))
+
+    async def retire(self, request: Request) -> Response:
+        """On an enrolled agent: retire the machine `Subject`, which must be gone."""
+        return await self._answer(request, enrollment.RETIRE, _body(request))
+
     async def rotate(self, request: Request) -> Response:
-        """On an enrolled agent: begin the rotation of `Subject`, which is `ca` or `gossip`."""
+        """On an enrolled agent: begin the rotation of `Subject`, which is `admin`, `ca` or `gossip`."""
         return await self._answer(request, enrollment.ROTATE, _body(request))
 
     async def take_over(self, request: Request) -> Response:
@@ -79,15 +87,26 @@ class EnrollmentEndpoints:
         return await self._answer(request, enrollment.TOKEN_LIST, OperatorRequest())
 
     async def create(self, request: Request) -> Response:
-        """On an enrolled agent: a new join token for the role `Subject`, with `TTL` in seconds and `Uses`."""
-        return await self._answer(request, enrollment.TOKEN_CREATE, _body(request))
+        """On an enrolled agent: a new join token for the role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
+        asked = _body(request)
+        method = enrollment.EPHEMERAL_TOKEN_CREATE if asked.retire_after_s else enrollment.TOKEN_CREATE
+        return await self._answer(request, method, asked)
 
     async def revoke(self, request: Request) -> Response:
         """On an enrolled agent: revoke the join token whose ID is `Subject`."""
         return await self._answer(request, enrollment.TOKEN_REVOKE, _body(request))
 
+    def _of_another_machine(self, request: Request) -> OperatorRequest:
+        asked = _body(request)
+        if asked.subject.lower() == self._defaults.node_name.lower():
+            raise bad_request("an agent cannot follow its own removal: ask that of another machine")
+        return asked
+
     async def _answer(self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest) -> Response:
-        reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
+        try:
+            reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
+        except UnknownMethod:
+            raise bad_request("a server runs an older release, which cannot do this: upgrade all servers") from None
         return json_response(reply, request, pretty=self._defaults.pretty)
 
 

@@ -68,16 +68,16 @@ def successor(new: Authority, old: Authority) -> str:
     return issuing.cross_sign(root, x509.random_serial_number(), validity, issuing.load_key(old.key), parent)
 
 
-def sign(trust: Trust, role: str, key: PublicKey, ends: int) -> str:
-    """A machine's certificate. Its names come from the role alone."""
+def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequence[str] = ()) -> str:
+    """Return a machine's certificate. The server chooses its names: those of the role, and `extra_names`."""
     signer, name = trust.authorities[0], f"{role}.{trust.datacenter}.{trust.domain}"
-    loopback = [x509.IPAddress(ipaddress.ip_address(each)) for each in ("127.0.0.1", "::1")]
+    names = dict.fromkeys((name, "localhost", "127.0.0.1", "::1", *extra_names))
     template = issuing.Template(
         serial=x509.random_serial_number(),
         subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
         public_key=key,
         validity=_validity(min(trust.begins, start_of(signer.certificate)), ends),
-        names=[x509.DNSName(name), x509.DNSName("localhost"), *loopback],
+        names=[_alternative_name(each) for each in names],
         purposes=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
     )
     return issuing.issue(template, issuing.load_key(signer.key), issuing.load_certificate(signer.certificate))
@@ -132,6 +132,13 @@ def proven_key(request: str, server: str) -> PublicKey:
     except issuing.MALFORMED:
         problem = "is malformed"
     raise ValueError(f"the certificate request {problem}")
+
+
+def _alternative_name(name: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(name))
+    except ValueError:
+        return x509.DNSName(name)
 
 
 def _is_signed(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> bool:

@@ -1,16 +1,26 @@
-"""Keeps a removed machine, or a needlessly restored server, stopped across restarts."""
+"""Keeps a removed machine, or a needlessly restored server, stopped across restarts.
+
+A retired ephemeral machine restarts instead, and enrolls again.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import Removed, reason_of
+from pyconsul_agent.errors import Removed, StartAgain, reason_of
 
 STOPPED_FILE = "enrollment.stopped"
 """Holds the reason. The agent does not start while this file exists."""
 REASON_BYTES_MAX = 4096
+NEXT_KEY_FILE = "enrollment.next-key"
+"""The new private key of a retired ephemeral machine, until it is enrolled."""
+
+
+class WasRetired(StartAgain):
+    """The cluster has retired this ephemeral machine."""
 
 
 def recording_stops(
@@ -20,6 +30,12 @@ def recording_stops(
     path = f"{data_dir}/{STOPPED_FILE}"
 
     def stop(error: BaseException) -> None:
+        if isinstance(error, WasRetired):
+            try:
+                files.write_atomic(f"{data_dir}/{NEXT_KEY_FILE}", issuing.key_pem(issuing.make_key()).encode())
+            except OSError as failure:
+                log.error("this machine was retired and cannot save a new key, trying again", error=reason_of(failure))
+                return
         if isinstance(error, Removed):
             try:
                 _write(files, path, f"{error}\n".encode())

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import uuid_of
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import certificates
+from pyconsul_agent.runtime.enrollment import certificates, vouchers
 from pyconsul_agent.runtime.enrollment.certificates import BACKDATED_S
-from pyconsul_agent.structs.enrollment import SERVER, Authority, Grant, Trust
+from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, SERVER, Authority, Grant, Machine, Trust
 
 SECRET_BYTES = 32
 ADMIN, DNS = "admin", "dns"
@@ -41,6 +41,20 @@ def token_secret(seed: str, purpose: str) -> str:
     return uuid_of(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
 
 
+def admin_secret(trust: Trust) -> str:
+    """Return the content of `admin.token`."""
+    return token_secret(trust.seeds[-1], f"{ADMIN} {trust.admin_salt}" if trust.admin_salt else ADMIN)
+
+
+def agent_secret(seed: str, machine: Machine) -> str:
+    """Return the secret of a machine's agent token.
+
+    An ordinary machine's token also proves its enrollment after a restore. An ephemeral one's must not, since its
+    retirement leaves no record that would refuse the proof.
+    """
+    return token_secret(seed, f"{EPHEMERAL} {machine.fingerprint}" if machine.retire_after_s else machine.fingerprint)
+
+
 def proof_of(grant: Grant, fingerprint: str) -> str:
     """What shows a machine's role to a cluster restored from before it enrolled. Only servers know the seed."""
     return server_proof(grant.trust, fingerprint) if grant.role == SERVER else grant.agent_token
@@ -51,19 +65,31 @@ def server_proof(trust: Trust, fingerprint: str) -> str:
     return token_secret(trust.seeds[-1], f"{SERVER} {fingerprint}")
 
 
-def make_grant(trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int) -> Grant:
-    """With a new certificate. `trust` is a server's."""
+def make_grant(
+    trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int, extra_names: Sequence[str] = ()
+) -> Grant:
+    """Return a grant with a new certificate. `trust` is a server's."""
     ends = now + lifetime_s
     trust = replace(trust, authorities=tuple(_lasting(each, now, ends) for each in valid_now(trust, now).authorities))
     return Grant(
         role=role,
-        certificate=certificates.sign(trust, role, key, ends),
+        certificate=certificates.sign(trust, role, key, ends, extra_names),
         lifetime_s=lifetime_s,
         ends=ends,
         agent_token=token_secret(trust.seeds[-1], certificates.fingerprint(key)),
         dns_token=token_secret(trust.seeds[-1], DNS),
         trust=trust if role == SERVER else _for_clients(trust),
     )
+
+
+def client_grant(
+    trust: Trust, machine: Machine, key: PublicKey, now: int, lifetime_s: int, extra_names: Sequence[str]
+) -> Grant:
+    """Return the grant of an enrolled client, with its voucher."""
+    if machine.retire_after_s:
+        extra_names = (f"{EPHEMERAL}.{trust.datacenter}.{trust.domain}", *extra_names)
+    grant = make_grant(trust, CLIENT, key, now, lifetime_s, extra_names)
+    return replace(grant, agent_token=agent_secret(trust.seeds[-1], machine), voucher=vouchers.issue(trust, machine))
 
 
 def valid_now(trust: Trust, now: int) -> Trust:

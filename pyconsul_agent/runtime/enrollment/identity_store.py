@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Blocking, Clock, Files
@@ -13,7 +13,7 @@ from pyconsul_agent.errors import ConfigError, reason_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.structs.enrollment import SERVER, Grant, GrantRequest, Identity, Trust
-from pyconsul_agent.wire.enrollment import encode_identity, terms_file
+from pyconsul_agent.wire.enrollment import EXTRAS_FILE, encode_extras, encode_identity, terms_file
 
 KEY_FILE = "enrollment.key"
 ADMIN_FILE = "admin.token"
@@ -29,7 +29,7 @@ def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
     except OSError as error:
         raise ConfigError(f"cannot keep the machine's key: {reason_of(error)}; mend {data_dir}") from None
     except ValueError:
-        raise ConfigError(f"{path} is damaged: run `cluster remove` for this node, and empty {data_dir}") from None
+        raise ConfigError(f"{path} is damaged: run `cluster retire` for this node, and empty {data_dir}") from None
 
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
@@ -37,6 +37,9 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
     data, terms = encode_identity(identity)
     if terms:  # first, since the identity is the commit point
         files.write_atomic(posixpath.join(posixpath.dirname(path), terms_file(identity.grant.trust.restored)), terms)
+    extras, extras_path = encode_extras(identity.grant), posixpath.join(posixpath.dirname(path), EXTRAS_FILE)
+    if extras or files.exists(extras_path):
+        files.write_atomic(extras_path, extras)
     files.write_atomic(path, data)
 
 
@@ -85,8 +88,12 @@ class IdentityStore:
 
     def request(self) -> GrantRequest:
         """Return this machine's request for a grant."""
-        proof = grants.proof_of(self.identity.grant, self.fingerprint)
-        return GrantRequest(name=self.identity.name, agent_token=proof, generation=self.trust.generation)
+        return GrantRequest(
+            name=self.identity.name,
+            agent_token=grants.proof_of(self.identity.grant, self.fingerprint),
+            generation=self.trust.generation,
+            voucher=self.identity.grant.voucher,
+        )
 
     def take(self, grant: Grant) -> None:
         """Use a grant from now on, unless it is of an earlier generation."""
@@ -94,9 +101,9 @@ class IdentityStore:
             self._use(grant)
             self.change(replace(self.identity, grant=grant))
 
-    def sign_own(self, trust: Trust, lifetime_s: int) -> None:
+    def sign_own(self, trust: Trust, lifetime_s: int, https_names: Sequence[str] = ()) -> None:
         """A server's renewal, which needs nobody else."""
-        self.take(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s))
+        self.take(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s, https_names))
 
     def change(self, identity: Identity) -> None:
         """What `store` is to write."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.runtime.enrollment.certificates import read_peer
-from pyconsul_agent.structs.enrollment import HTTPS, SERVER, Trust
+from pyconsul_agent.structs.enrollment import EPHEMERAL, HTTPS, SERVER, Trust
 
 TRACKED_MIN = 64
 """Closed connections are forgotten when their number has doubled, from this one on."""
@@ -19,11 +19,17 @@ def accepts_server(trust: Trust, fingerprint: str) -> bool:
 
 
 class Peers:
-    """Judges connections of server ports and of HTTPS. `is_client` tells the fingerprints of enrolled clients."""
+    """Authorizes the connections of server ports and of HTTPS.
+
+    A key that the trust does not list as removed may still be retired: an ephemeral machine leaves no record, and old
+    records are dropped. Such a key must be enrolled, which only a server knows: it sets `is_client` and `is_enrolled`.
+    """
 
     def __init__(self, trust: Trust) -> None:
         self.is_client: Callable[[str], bool] = lambda fingerprint: False
+        self.is_enrolled: Callable[[str], bool] = lambda fingerprint: False
         self._trust = trust
+        self._ephemeral_name = f"{EPHEMERAL}.{trust.datacenter}.{trust.domain}"
         self._server_name, self._user_name = (f"{role}.{trust.datacenter}.{trust.domain}" for role in (SERVER, HTTPS))
         self._open: dict[asyncio.WriteTransport, Callable[[], bool]] = {}
         self._tracked_max = TRACKED_MIN
@@ -33,8 +39,8 @@ class Peers:
         return self._admit(writer.transport, self._accepts)
 
     def admit_user(self, transport: asyncio.WriteTransport) -> bool:
-        """The same for HTTPS, whose CA may be the operator's: only removed keys are refused."""
-        return self._admit(transport, lambda fingerprint, names: fingerprint not in self._trust.removed)
+        """The same for HTTPS, whose CA may be the operator's: only removed and retired keys are refused."""
+        return self._admit(transport, self._accepts_user)
 
     def _admit(self, transport: asyncio.WriteTransport, accepts: Callable[[str, list[str]], bool]) -> bool:
         connection = transport.get_extra_info("ssl_object")
@@ -55,13 +61,25 @@ class Peers:
     def use(self, trust: Trust) -> None:
         """Judge by this trust from now on, and cut the connections that it refuses."""
         self._trust = trust
+        self.cut_refused()
+
+    def cut_refused(self) -> None:
+        """Close the connections of the keys that are no longer accepted."""
         for transport, is_accepted in list(self._open.items()):
             if not is_accepted():
                 del self._open[transport]
                 transport.abort()
 
+    def _accepts_user(self, fingerprint: str, names: list[str]) -> bool:
+        if self._ephemeral_name in names and not self.is_enrolled(fingerprint):
+            return False
+        return fingerprint not in self._trust.removed
+
     def _accepts(self, fingerprint: str, names: list[str]) -> bool:
         if self._user_name in names:
+            return False
+        may_lack_record = self._ephemeral_name in names or (self._trust.horizon > 0 and self._server_name not in names)
+        if may_lack_record and not self.is_enrolled(fingerprint):
             return False
         if self._server_name in names or self._trust.removal != SERVER:
             return accepts_server(self._trust, fingerprint)

@@ -16,6 +16,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
+from pyconsul_agent.runtime.enrollment.final_stop import WasRetired
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.gossip.address import parse_join_address
@@ -69,7 +70,7 @@ class Seeds:
 
 
 class Renewal:
-    """`removed` is told when a server says that this machine has been removed; `take` gets each grant."""
+    """`removed` is told when a server says that this machine was removed or retired; `take` gets each grant."""
 
     def __init__(
         self,
@@ -169,6 +170,9 @@ class Renewal:
                     continue
                 if reply.is_removed:
                     self._removed(Removed(reply.refusal))
+                    return None
+                if reply.is_retired:
+                    self._removed(WasRetired(reply.refusal))
                     return None
                 if reply.refusal:
                     failed(ConsulError(reply.refusal))

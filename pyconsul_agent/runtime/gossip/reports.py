@@ -64,6 +64,8 @@ class Reports:
         """By member and stamp, whether the last questions were answered."""
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
+        self._probes: dict[asyncio.Event, tuple[str, float]] = {}
+        """The member and stamp that each running `responds` waits for."""
         self.heard: dict[str, ReceivedReport] = {}
 
     def publish(
@@ -106,6 +108,20 @@ class Reports:
             async with timeout(ANSWER_S):
                 await self._complete.wait()
 
+    async def responds(self, member: Member) -> bool:
+        """Return whether one member responds within `ANSWER_S`. It may run at the same time as `ask`."""
+        stamp, responded = self._clock.monotonic(), asyncio.Event()
+        self._probes[responded] = member.name, stamp
+        try:
+            question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
+            self._send((member.address, member.port), question)
+            with suppress(TimeoutError):
+                async with timeout(ANSWER_S):
+                    await responded.wait()
+        finally:
+            del self._probes[responded]
+        return responded.is_set()
+
     def certificate_ends(self) -> dict[str, int]:
         """The ends of the certificates in this agent's report and in the last answers, by member."""
         reports = [self._own, *(each.report for each in self.heard.values())]
@@ -135,6 +151,9 @@ class Reports:
             self._send((asker.address, asker.port), REPORT_TYPE + msgpack.encode(answer))
 
     def _take(self, report: Report) -> None:
+        for responded, awaited in self._probes.items():
+            if awaited == (report.sender, report.stamp):
+                responded.set()
         round_trip_s = self._clock.monotonic() - report.stamp
         if report.sender not in self._asked or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
             return

@@ -1,8 +1,7 @@
-"""Join tokens, and the admission of the machines that bring one. The leader answers."""
+"""Admits machines: new ones by their join token, and those that the state has lost by their proof. Leader only."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from hmac import compare_digest
 
@@ -10,39 +9,43 @@ from pyconsul_agent import patterns
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
+from pyconsul_agent.runtime.enrollment import vouchers
 from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.presence import Presence
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
     CLIENT,
-    JOIN_TOKEN_TTL_S_MAX,
     NODE_NAME,
     SERVER,
-    SWITCH,
+    UNDECIDED,
     AdmitRequest,
     GrantReply,
-    JoinTokenInfo,
-    JoinTokens,
     Machine,
-    OperatorRequest,
     StoredJoinToken,
     Trust,
 )
-from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of
 
-JOIN_TOKENS_MAX = 1024
-ENDED_KEPT_S = 7 * 86400
-"""So long a token that has ended is still refused as such."""
 FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
 NEW_TOKEN = "make a new one with `cluster token`"  # noqa: S105  (a cure)
+RETURN_AFTER_RESTORE_S = 7 * 86400
+"""How long after a restore or a takeover the ephemeral machines of the earlier cluster need no join token."""
 REMOVED = GrantReply(
-    refusal="this machine was removed from the cluster: empty its data directory, and enroll it with a new join token",
+    refusal="this machine was removed from the cluster, or retired: empty its data directory, and enroll it with a "
+    "join token",
     is_removed=True,
 )
+RETIRED = GrantReply(refusal="this ephemeral machine was retired, and must enroll again", is_retired=True)
+UNKNOWN = GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
+
+
+def is_server_proof(trust: Trust, request: AdmitRequest) -> bool:
+    """Whether the request shows what only a server of this cluster can derive for its key."""
+    return _equal(server_proof(trust, request.fingerprint), request.agent_token)
 
 
 class Admission(Family):
@@ -52,19 +55,17 @@ class Admission(Family):
         self,
         rows: Rows,
         roll: MachineList,
+        presence: Presence,
         log: Log,
         *,
         now: Callable[[], int],
-        agreed_now: Callable[[], int],
-        token_bytes: Callable[[int], bytes],
         is_ready: Callable[[], bool],
     ) -> None:
         self._rows = rows
         self._roll = roll
+        self._presence = presence
         self._log = log
         self._now = now
-        self._agreed_now = agreed_now
-        self._token_bytes = token_bytes
         self._is_ready = is_ready
 
     @serves(enrollment.ADMIT)
@@ -72,23 +73,66 @@ class Admission(Family):
         """Enroll a key under a name; a reply without a refusal says that it is. A refusal writes nothing."""
         if not (self._is_ready() and self._rows.trust().generation):
             raise NoLeader
-        if isinstance(judged := self._judged(request), GrantReply):
-            return judged
+        decision = self._decide(request)
+        # A machine gives up its key when it hears of its retirement, so that takes a state that is known to be current.
+        if isinstance(decision, GrantReply) and decision != RETIRED:
+            return decision
+        departed = self._displaced(request) if isinstance(decision, Machine) else None
+        if departed is not None and await self._is_living(departed, request):
+            refusal = f"the name {departed.name} is taken by a running machine: choose another with -node"
+            return GrantReply(refusal=refusal)
         with acting_as("enrollment"):
             async with self._roll.changing() as trust:
-                if isinstance(judged := self._judged(request), GrantReply):
-                    return judged
-                is_new = self._rows.machine(judged.name) is None
-                await self._rows.put(judged)
-                if not is_new:
-                    return GrantReply()
-                if (token := self._rows.join_token(judged.join_token)) is not None and self._is_used_up(token):
-                    await self._roll.publish(trust)  # as at a revocation
-        self._log.info("machine enrolled", node=judged.name, role=judged.role, join_token=judged.join_token)
+                if isinstance(decision := self._decide(request), GrantReply):
+                    return decision
+                displaced = self._displaced(request)
+                if displaced is not None and (displaced != departed or self._is_alive(displaced, request)):
+                    raise RPCError(f"{UNDECIDED}: {displaced.name} has just enrolled or returned")
+                await self._write(trust, decision)
         return GrantReply()
 
-    def _judged(self, request: AdmitRequest) -> Machine | GrantReply:
-        """The row to write, or the answer."""
+    def _displaced(self, request: AdmitRequest) -> Machine | None:
+        """Return the other machine that has the requested name."""
+        holder = self._rows.machine(request.name)
+        return holder if holder is not None and holder.fingerprint != request.fingerprint else None
+
+    def _is_alive(self, holder: Machine, request: AdmitRequest) -> bool:
+        """Whether gossip reports the holder of a name alive.
+
+        A request without a join token is from a machine of the cluster before a restore. That machine may be the one
+        that gossip shows under the name, so only a member that has joined the restored cluster counts.
+        """
+        if request.secret:
+            return self._presence.is_alive(holder)
+        return self._presence.is_alive(holder) and self._presence.generation(holder) >= self._rows.trust().restored
+
+    async def _is_living(self, holder: Machine, request: AdmitRequest) -> bool:
+        if not request.secret:
+            return self._is_alive(holder, request)
+        if await self._presence.is_living(holder):
+            return True
+        if self._presence.may_be_arriving(holder):
+            raise RPCError(f"{UNDECIDED}: another {holder.name} is enrolled, and may be starting")
+        return False
+
+    async def _write(self, trust: Trust, machine: Machine) -> None:
+        earlier = self._rows.machine(machine.name)
+        is_same = earlier is not None and earlier.fingerprint == machine.fingerprint
+        if earlier is not None and earlier.join_token != machine.join_token:
+            await self._roll.keep_use(earlier)
+        await self._rows.put(machine)
+        if earlier is not None and is_same and earlier.role == machine.role:
+            return
+        if earlier is not None and not is_same:
+            await self._roll.count_departure()
+            self._log.info("ephemeral machine retired: another takes its name", node=earlier.name)
+        token = self._rows.join_token(machine.join_token)
+        if token is not None and not token.retire_after_s and self._is_used_up(token):
+            await self._roll.publish(trust)  # as at a revocation
+        self._log.info("machine enrolled", node=machine.name, role=machine.role, join_token=machine.join_token)
+
+    def _decide(self, request: AdmitRequest) -> Machine | GrantReply:
+        """Return the row to write, or the reply. A row may displace an ephemeral machine, if that one is gone."""
         if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT.fullmatch(request.fingerprint)):
             return GrantReply(refusal="the node name or the key is not valid")
         trust = self._rows.trust()
@@ -100,97 +144,100 @@ class Admission(Family):
         if holder is not None and holder.ends and holder.fingerprint == request.fingerprint:
             return GrantReply(refusal="this key is of `cluster credentials`: enroll with an empty data directory")
         if holder is not None and (holder.name, holder.fingerprint) == (request.name, request.fingerprint):
-            if request.signs_nonce and not holder.signs_nonce:
-                return replace(holder, signs_nonce=True)
-            return GrantReply()
-        if not request.secret:
-            return self._returning(request, trust, holder)
+            return self._enrolled(request, trust, holder)
+        if request.secret:
+            return self._by_token(request, trust, holder)
+        if request.name.lower() in trust.takeover.barred and not vouchers.claimed(request.voucher).retire_after_s:
+            return REMOVED
+        return self._returning(request, trust, holder)
+
+    def _enrolled(self, request: AdmitRequest, trust: Trust, holder: Machine) -> Machine | GrantReply:
+        """Decide about a machine that has its row already."""
+        if holder.role == CLIENT and request.promotes:
+            return self._by_token(request, trust, None)
+        if holder.role == CLIENT and trust.removal != SERVER and is_server_proof(trust, request):
+            return _row(request, SERVER)  # a restore has taken back its promotion
+        if request.signs_nonce and not holder.signs_nonce:
+            return replace(holder, signs_nonce=True)
+        return GrantReply()
+
+    def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
+        """Decide about a machine without a row. A restore may have lost it, or it may have been retired."""
+        voucher = vouchers.verified(trust, request.name, request.voucher)
+        if trust.removal == SERVER or (voucher is not None and voucher.fingerprint != request.fingerprint):
+            voucher = None
+        if vouchers.claimed(request.voucher).retire_after_s:
+            if voucher is None or not self._is_lost_by_restore(request, trust, voucher, holder):
+                return RETIRED
+            return replace(_row(request, CLIENT), join_token=voucher.join_token, retire_after_s=voucher.retire_after_s)
+        if voucher is not None and voucher.generation < trust.horizon:
+            return REMOVED  # it was enrolled before the horizon, so only a removal can have deleted its row
+        is_server = is_server_proof(trust, request)
+        # A client of 0.3.0 has no voucher. Its token is a proof only while the trust lists every removed key.
+        has_token = not trust.horizon and _equal(
+            token_secret(trust.seeds[-1], request.fingerprint), request.agent_token
+        )
+        is_proven = trust.removal != SERVER and (is_server or has_token or voucher is not None)
+        if not is_proven or holder or self._with_key(request) is not None:
+            return UNKNOWN
+        return _row(request, SERVER if is_server or request.fingerprint in trust.servers else CLIENT)
+
+    def _is_lost_by_restore(
+        self, request: AdmitRequest, trust: Trust, voucher: vouchers.Voucher, holder: Machine | None
+    ) -> bool:
+        """Whether an ephemeral machine is from before a restore or a recovery, which has revoked its join token."""
+        if not trust.horizon <= voucher.generation < trust.restored or request.name.lower() in trust.takeover.barred:
+            return False
+        is_name_free = holder is None or holder.retire_after_s > 0
+        is_recent = self._now() < trust.takeover.began + RETURN_AFTER_RESTORE_S
+        return is_name_free and is_recent and self._with_key(request) is None
+
+    def _by_token(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
         digest = digest_of(request.secret)
         token = self._rows.join_token(digest[:ID_CHARACTERS])
         if token is None or not compare_digest(token.digest, digest):
             return GrantReply(refusal=f"the join token is unknown or was revoked: {NEW_TOKEN}")
-        if refusal := self._refusal(token, request, holder):
+        if refusal := self._refusal(token, request, trust, holder):
             return GrantReply(refusal=refusal)
-        return replace(_row(request, token.role), join_token=token.id)
+        return replace(_row(request, token.role), join_token=token.id, retire_after_s=token.retire_after_s)
 
-    def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
-        """A machine whose row a restore has taken: only servers can have made the token that belongs to its key."""
-        if request.name.lower() in trust.takeover.barred:
-            return REMOVED
-        of_server = server_proof(trust, request.fingerprint).encode()
-        is_server = compare_digest(of_server, request.agent_token.encode("utf-8", "replace"))
-        expected = of_server if is_server else token_secret(trust.seeds[-1], request.fingerprint).encode()
-        is_proven = trust.removal != SERVER and compare_digest(expected, request.agent_token.encode("utf-8", "replace"))
-        if not is_proven or holder or any(each.fingerprint == request.fingerprint for each in self._rows.machines()):
-            return GrantReply(refusal="the cluster does not know this machine: empty its data directory and enroll it")
-        role = SERVER if is_server or request.fingerprint in trust.servers else CLIENT
-        return _row(request, role)
-
-    def _refusal(self, token: StoredJoinToken, request: AdmitRequest, holder: Machine | None) -> str:
-        if token.ends <= self._now():
+    def _refusal(self, token: StoredJoinToken, request: AdmitRequest, trust: Trust, holder: Machine | None) -> str:
+        is_successor = holder is not None and token.retire_after_s > 0 and holder.join_token == token.id
+        voucher = vouchers.verified(trust, request.name, request.voucher)
+        is_returning = voucher is not None and token.retire_after_s > 0 and voucher.join_token == token.id
+        if token.ends <= self._now() and not is_returning:
             return f"the join token has expired: {NEW_TOKEN}"
-        if self._is_used_up(token):
+        if self._is_used_up(token) and not is_successor:
             return f"the join token is used up: {NEW_TOKEN}"
-        if holder is not None:
-            return f"the name {holder.name} is taken: choose another with -node, or run `cluster remove {holder.name}`"
-        if other := next((each for each in self._rows.machines() if each.fingerprint == request.fingerprint), None):
+        if request.promotes and token.role != SERVER:
+            return "the join token is not for servers"
+        if not request.signs_nonce and self._needs_later_release(token, trust):
+            return "this cluster uses features that release 0.3.0 cannot honor: upgrade pyconsul on this machine"
+        if holder is not None and not is_successor:
+            return (
+                f"the name {holder.name} is taken: choose another with -node, or run `cluster retire {holder.name}` "
+                "if that machine is gone"
+            )
+        if (other := self._with_key(request)) is not None and other.name != request.name:
             return f"this machine's key is enrolled as {other.name}: use that name, or an empty data directory"
         return ""
 
+    def _needs_later_release(self, token: StoredJoinToken, trust: Trust) -> bool:
+        if token.role != SERVER:
+            return token.retire_after_s > 0
+        rows: list[Machine | StoredJoinToken] = [*self._rows.machines(), *self._rows.join_tokens()]
+        return bool(trust.admin_salt or trust.horizon) or any(each.retire_after_s for each in rows)
+
+    def _with_key(self, request: AdmitRequest) -> Machine | None:
+        return next((each for each in self._rows.machines() if each.fingerprint == request.fingerprint), None)
+
     def _is_used_up(self, token: StoredJoinToken) -> bool:
-        return 0 < token.uses_max <= sum(each.join_token == token.id for each in self._rows.machines())
-
-    @serves(enrollment.TOKEN_CREATE)
-    async def create(self, request: OperatorRequest) -> JoinTokenInfo:
-        """A new join token, which is shown this once."""
-        if request.subject not in (SERVER, CLIENT) or not 0 < request.ttl_s <= JOIN_TOKEN_TTL_S_MAX or request.uses < 0:
-            raise RPCError("a join token needs the role server or client, a TTL of 1s to 87600h, and no negative uses")
-        secret, now = self._token_bytes(SECRET_BYTES), self._now()
-        digest = digest_of(secret)
-        row = StoredJoinToken(
-            id=digest[:ID_CHARACTERS],
-            role=request.subject,
-            digest=digest,
-            ends=now + request.ttl_s,
-            uses_max=request.uses,
-        )
-        async with self._roll.changing() as trust:
-            if trust.removal == SERVER:  # the token would name a CA whose key that server has
-                raise RPCError("a server's removal is replacing the CA: repeat this in some seconds")
-            stored = self._rows.join_tokens()
-            is_full = len(stored) >= JOIN_TOKENS_MAX
-            for old in stored:
-                if old.ends + (0 if is_full else ENDED_KEPT_S) <= self._agreed_now():
-                    await self._rows.delete(old)
-            if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
-                raise RPCError(f"there are {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`")
-            await self._rows.put(row)
-        # While servers switch, some still show the former CA, which also vouches for the new one.
-        authority = trust.authorities[:2][-1] if trust.stage == SWITCH else trust.authorities[0]
-        return replace(_shown(row, 0), token=JoinToken(row.role, fingerprint_of(authority), secret).text())
-
-    @serves(enrollment.TOKEN_LIST)
-    async def list(self, request: OperatorRequest) -> JoinTokens:
-        """The join tokens that have not ended."""
-        if not self._is_ready():
-            raise NoLeader
-        uses, now = Counter(each.join_token for each in self._rows.machines()), self._now()
-        return JoinTokens(tokens=tuple(_shown(row, uses[row.id]) for row in self._rows.join_tokens() if row.ends > now))
-
-    @serves(enrollment.TOKEN_REVOKE)
-    async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:
-        """Delete a join token. The machines that came with it stay."""
-        async with self._roll.changing() as trust:
-            if (row := self._rows.join_token(request.subject)) is None:
-                raise RPCError("there is no such join token: `cluster token -list` shows their IDs")
-            await self._roll.publish(trust)  # a state of an earlier generation loses its join tokens when restored
-            await self._rows.delete(row)
-        return _shown(row, sum(each.join_token == row.id for each in self._rows.machines()))
+        return 0 < token.uses_max <= token.spent + sum(each.join_token == token.id for each in self._rows.machines())
 
 
 def _row(request: AdmitRequest, role: str) -> Machine:
     return Machine(name=request.name, role=role, fingerprint=request.fingerprint, signs_nonce=request.signs_nonce)
 
 
-def _shown(row: StoredJoinToken, uses: int) -> JoinTokenInfo:
-    return JoinTokenInfo(id=row.id, role=row.role, ends=row.ends, uses=uses, uses_max=row.uses_max)
+def _equal(expected: str, shown: str) -> bool:
+    return compare_digest(expected.encode(), shown.encode("utf-8", "replace"))

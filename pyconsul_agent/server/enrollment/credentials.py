@@ -80,4 +80,4 @@ class Issuer(Family):
             if each.fingerprint == wanted.fingerprint and (each.name, each.role) != (wanted.name, wanted.role):
                 raise RPCError(f"this key is that of {each.name}, with the role {each.role}: keep name and role")
             if each.fingerprint != wanted.fingerprint and each.name.lower() == wanted.name.lower():
-                raise RPCError(f"the name {each.name} is taken: use -renew, or run `cluster remove {each.name}`")
+                raise RPCError(f"the name {each.name} is taken: use -renew, or run `cluster retire {each.name}`")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -18,7 +18,7 @@ from pyconsul_agent.runtime.enrollment.exchange import WAIT_S
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.rpc.requests import RPCLimits, RPCService
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.enrollment.admission import REMOVED
+from pyconsul_agent.server.enrollment.admission import REMOVED, is_server_proof
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import (
@@ -83,6 +83,7 @@ class GrantService:
         others: RPCService,
         *,
         lifetime_s: int,
+        https_names: Sequence[str],
         earlier: Callable[[], EarlierCluster],
     ) -> None:
         self._core = core
@@ -91,6 +92,7 @@ class GrantService:
         self._remote = remote
         self._others = others
         self._lifetime_s = lifetime_s
+        self._https_names = https_names
         self._earlier = earlier
         self._nonces = BoundedCache[Address, str](NONCES_MAX)
         """The unused nonce of each connection, by its remote address and port."""
@@ -148,15 +150,17 @@ class GrantService:
             secret=request.secret,
             agent_token=request.agent_token,
             signs_nonce=signs_nonce,
+            voucher=request.voucher,
+            promotes=request.promotes,
         )
         # A first request is the leader's even for a known key: its earlier one may have been cut short.
-        if request.secret or not self._role(request.name, fingerprint):
+        if request.secret or not self._is_known(admission):
             admitted = await self._admit(admission)
             if admitted.refusal:
                 return admitted
         elif signs_nonce:
             await self._mark(admission)
-        if not self._role(request.name, fingerprint):
+        if not self._is_known(admission):
             raise RPCError(BEHIND)
         if self._is_of_earlier_cluster(request, fingerprint):
             if request.objects:
@@ -176,7 +180,10 @@ class GrantService:
             raise RPCError(BEHIND)
         if request.wait_ms > 0 and own.trust.generation == request.generation:
             return GrantReply()
-        return GrantReply(grant=grants.make_grant(own.trust, role, key, own.now, self._lifetime_s))
+        lifetime_s, names = self._lifetime_s, self._https_names
+        if role == CLIENT and (machine := self._rows.machine(request.name)) is not None:
+            return GrantReply(grant=grants.client_grant(own.trust, machine, key, own.now, lifetime_s, names))
+        return GrantReply(grant=grants.make_grant(own.trust, role, key, own.now, lifetime_s, names))
 
     def _is_of_earlier_cluster(self, request: GrantRequest, fingerprint: str) -> bool:
         trust = self._identity_store.trust
@@ -217,10 +224,17 @@ class GrantService:
         """Return the leader's response, once this server knows the machine too."""
         reply = await self._remote(ADMIT, admission)
         for _ in range(REPLICATION_LOOKS):
-            if reply.refusal or self._role(admission.name, admission.fingerprint):
+            if reply.refusal or self._is_known(admission):
                 break
             await sleep(REPLICATION_LOOK_S)
         return reply
+
+    def _is_known(self, admission: AdmitRequest) -> bool:
+        """Whether this server knows the machine in its role. A state from before a promotion has it as a client."""
+        role = self._role(admission.name, admission.fingerprint)
+        if role == CLIENT:
+            return not (admission.promotes or is_server_proof(self._identity_store.trust, admission))
+        return role == SERVER
 
     def _role(self, name: str, fingerprint: str) -> str:
         """Empty for an unknown key. Servers are known by the file, so that they find together without a quorum."""

@@ -12,13 +12,23 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.enrollment.roster import Roster
 from pyconsul_agent.server.enrollment.rows import Row, Rows
-from pyconsul_agent.server.enrollment.stages import secrets_digest
+from pyconsul_agent.server.enrollment.stages import gossip_key_digest, secrets_digest
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.structs.enrollment import FORMAT, NODE_NAME, SERVER, SHUT, Machine, Trust
+from pyconsul_agent.structs.enrollment import (
+    FORMAT,
+    NODE_NAME,
+    SERVER,
+    SHUT,
+    Departures,
+    Machine,
+    StoredJoinToken,
+    Trust,
+)
 from pyconsul_agent.wire.enrollment import NewerFormat
 
 BARRED_MAX = 256
+RETIRED_NAMES_MAX = 256
 
 
 class MachineList:
@@ -58,6 +68,30 @@ class MachineList:
         await self._rows.put(following)
         self._published = following
 
+    async def count_departure(self, name: str = "") -> None:
+        """Record that a machine's row was just deleted or replaced. Call it within `changing`.
+
+        Until this is committed, the next leader takes the row for one that a restore has lost, and writes it back.
+        `name` is given if an operator has asked, and may ask again.
+        """
+        before = self._rows.departures()
+        names = before.names
+        if name:
+            names = (*(each for each in names if each != name.lower()), name.lower())[-RETIRED_NAMES_MAX:]
+        known_key = gossip_key_digest(self._rows.trust())
+        await self._rows.put(Departures(count=before.count + 1, names=names, gossip_key=known_key))
+
+    async def count_ephemeral_token(self) -> None:
+        """Make every earlier state older than the roster, which then keeps a new ephemeral token across a restore."""
+        before = self._rows.departures()
+        await self._rows.put(replace(before, count=before.count + 1))
+
+    async def keep_use(self, machine: Machine) -> None:
+        """Keep a use of a limited join token counted, before the machine's row stops naming that token."""
+        token = self._rows.join_token(machine.join_token)
+        if token is not None and token.uses_max and not token.retire_after_s:
+            await self._rows.put(replace(token, spent=token.spent + 1))
+
     async def refuse_unknown(self, trust: Trust, name: str) -> NoReturn:
         """Raise the error for the removal of a name that has no row. Call it within `changing`.
 
@@ -86,11 +120,11 @@ class MachineList:
             for prepared in own.identity.join_tokens if own.identity.founding else ():
                 await rows.put(prepared)
         newest = max(own.trust, self._published, key=lambda each: each.generation)
-        for machine in self._roster.forgotten(newest):
-            await rows.put(machine)
+        ephemeral_tokens = self._roster.ephemeral_tokens(newest)
+        await self._undo_restore(newest, ephemeral_tokens)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
             if not own.identity.founding:  # any of them may have been revoked since
-                await self._delete(rows.join_tokens())
+                await self._delete([each for each in rows.join_tokens() if each not in ephemeral_tokens])
             await self.publish(self._with_removals_of_state(newest))
         await self._delete(self._of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
@@ -105,6 +139,16 @@ class MachineList:
         await self._end_outdated(trust, machines)
         self._completed = rows.version
         self._roster.update()
+
+    async def _undo_restore(self, newest: Trust, ephemeral_tokens: Sequence[StoredJoinToken]) -> None:
+        """Make the machines those of the roster again. The count comes last, so a crash repeats all of this."""
+        rows, roster = self._rows, self._roster
+        await self._delete(roster.revived())
+        lost: list[Row] = [*roster.forgotten(newest), *ephemeral_tokens]
+        for row in lost:
+            await rows.put(row)
+        if roster.is_ahead and rows.departures() != roster.departures:
+            await rows.put(roster.departures)
 
     def _with_removals_of_state(self, trust: Trust) -> Trust:
         """Add the removals that a recovered server had in its log, but not yet in its file."""

@@ -7,7 +7,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, reason_of
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs.base import GoStruct, wire
-from pyconsul_agent.structs.enrollment import Machine, Trust
+from pyconsul_agent.structs.enrollment import SERVER, Departures, Machine, StoredJoinToken, Trust
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
@@ -22,10 +22,17 @@ class StoredRoster(GoStruct):
 
     generation: int = wire("Generation", default=0)
     machines: tuple[Machine, ...] = wire("Machines", default=())
+    departures: Departures = wire("Departures", default=Departures())
+    ephemeral_tokens: tuple[StoredJoinToken, ...] = wire("EphemeralTokens", default=())
+
+    @property
+    def age(self) -> tuple[int, int]:
+        """Orders it against a state: a row is deleted only together with an increase of this."""
+        return self.generation, self.departures.count
 
 
 class Roster:
-    """Each removal makes a new generation. So a row that is missing without one was lost by a restore."""
+    """Each removal makes a new generation, and each retirement is counted. Any other loss of a row is a restore's."""
 
     def __init__(self, rows: Rows, env: Env, data_dir: str, log: Log) -> None:
         self._rows = rows
@@ -36,6 +43,7 @@ class Roster:
         self._current = self._stored = self._load()
         self._version = (-1, -1)
         self._store_due = 0.0
+        self._keys: tuple[object, frozenset[str]] = None, frozenset()
 
     def _load(self) -> StoredRoster:
         try:
@@ -46,27 +54,67 @@ class Roster:
             self._log.warn("cannot read the copy of the machine list, making it again", error=str(error))
             return StoredRoster()
 
+    def _age_of_state(self) -> tuple[int, int]:
+        return self._rows.trust().generation, self._rows.departures().count
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the state is older than the copy: it was restored, or this server is still loading it."""
+        return self._age_of_state() < self._current.age
+
+    @property
+    def departures(self) -> Departures:
+        """The record of retirements in the copy."""
+        return self._current.departures
+
+    def fingerprints(self) -> frozenset[str]:
+        """Return the fingerprints of the enrolled machines, also while the state is restored or still loading."""
+        version = self._rows.version, self._version
+        if self._keys[0] != version:
+            stated = () if self.is_ahead else self._rows.machines()
+            self._keys = version, frozenset(each.fingerprint for each in (*self._current.machines, *stated))
+        return self._keys[1]
+
     def update(self) -> None:
         """Copy the rows from the state, unless it is older than the copy."""
-        trust = self._rows.trust()
-        if self._version == self._rows.version or trust.generation < self._current.generation:
+        if self._version == self._rows.version or self.is_ahead:
             return
-        kept = self._current.machines if trust.generation == self._current.generation else ()
+        trust = self._rows.trust()
+        kept = self._current.machines if self._age_of_state() == self._current.age else ()
         removed = set(trust.removed)
         by_name = {each.name.lower(): each for each in (*kept, *self._rows.machines())}
         machines = tuple(each for each in by_name.values() if each.fingerprint not in removed)
-        self._current, self._version = StoredRoster(generation=trust.generation, machines=machines), self._rows.version
+        self._current = StoredRoster(
+            generation=trust.generation,
+            machines=machines,
+            departures=self._rows.departures(),
+            ephemeral_tokens=tuple(each for each in self._rows.join_tokens() if each.retire_after_s),
+        )
+        self._version = self._rows.version
+
+    def revived(self) -> list[Machine]:
+        """Return the retired machines that a restore has brought back. The trust lists all retired servers."""
+        if not self.is_ahead:
+            return []
+        keys = self.fingerprints()
+        return [each for each in self._rows.machines() if each.role != SERVER and each.fingerprint not in keys]
+
+    def ephemeral_tokens(self, newest: Trust) -> tuple[StoredJoinToken, ...]:
+        """Return the ephemeral tokens that are known not to be revoked. A revocation makes a new generation."""
+        is_known = self.is_ahead and self._current.generation >= newest.generation
+        return self._current.ephemeral_tokens if is_known else ()
 
     def forgotten(self, newest: Trust) -> list[Machine]:
         """Return the machines that the state has lost. `newest` is the latest trust that this server knows."""
-        if self._rows.trust().generation > self._current.generation:
+        if self._age_of_state() > self._current.age:
             return []
         removed = set(newest.removed)
         stated = {each.fingerprint: each for each in self._rows.machines()}
         lost = []
         for machine in self._current.machines:
             row = stated.get(machine.fingerprint)
-            if machine.fingerprint not in removed and (row is None or machine.signs_nonce > row.signs_nonce):
+            is_lost = row is None or machine.signs_nonce > row.signs_nonce or machine.role == SERVER != row.role
+            if is_lost and machine.fingerprint not in removed:
                 lost.append(machine)
         return lost
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 
 from pyconsul_agent.env.timeouts import sleep
@@ -14,18 +15,22 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.presence import Presence
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID
 from pyconsul_agent.structs.enrollment import (
+    CONSUL,
     DROP,
+    HTTPS,
     SERVER,
     Machine,
     MachineProgress,
     OperatorRequest,
     Progress,
+    RemovalPlan,
     Trust,
 )
 from pyconsul_agent.structs.member import MemberStatus
@@ -35,6 +40,8 @@ from pyconsul_agent.structs.raft import Suffrage
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for living machines; those that miss it return by themselves."""
 FORGOTTEN_LOOK_S = 0.2
+GONE = (MemberStatus.FAILED, MemberStatus.LEFT)
+PRUNED_AT_ONCE_MAX = 64
 REPLACEMENT_WARNED_S = 28 * 86400
 
 
@@ -42,7 +49,13 @@ class Rotation(Family):
     """Everything here is the leader's. `is_ready`: whether it has applied all that was committed before."""
 
     def __init__(
-        self, core: Core, rows: Rows, roll: MachineList, identity_store: IdentityStore, is_ready: Callable[[], bool]
+        self,
+        core: Core,
+        rows: Rows,
+        roll: MachineList,
+        identity_store: IdentityStore,
+        presence: Presence,
+        is_ready: Callable[[], bool],
     ) -> None:
         self._raft = core.raft
         self._lan = core.lan
@@ -54,6 +67,7 @@ class Rotation(Family):
         self._rows = rows
         self._roll = roll
         self._identity_store = identity_store
+        self._presence = presence
         self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
         """Term and generation, since when they last, and when the CA is to be replaced."""
@@ -74,9 +88,11 @@ class Rotation(Family):
 
     @serves(enrollment.ROTATE)
     async def rotate(self, request: OperatorRequest) -> Progress:
-        """Begin a rotation of `gossip` or `ca`, unless that is under way."""
+        """Begin a rotation of `gossip` or `ca`, unless that is under way. `admin` is replaced in one step."""
+        if request.subject == "admin":
+            return await self._rotate_admin()
         if request.subject not in ("gossip", "ca"):
-            raise RPCError("only gossip and ca can be rotated")
+            raise RPCError("only admin, gossip and ca can be rotated")
         is_ca = request.subject == "ca"
         async with self._roll.changing() as trust:
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
@@ -86,6 +102,38 @@ class Rotation(Family):
                 await self._roll.publish(stages.with_new(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._progress()
 
+    async def _rotate_admin(self) -> Progress:
+        async with self._roll.changing() as trust:
+            self._presence.require_upgraded_servers("replacing admin.token")
+            await self._roll.publish(replace(trust, admin_salt=self._env.token_bytes(grants.SECRET_BYTES).hex()))
+        self._log.info("admin.token replaced")
+        return self._progress()
+
+    @serves(enrollment.PLAN_REMOVAL)
+    async def plan_removal(self, request: OperatorRequest) -> RemovalPlan:
+        """Return what the removal of a machine would do, or raise its error. Nothing changes."""
+        if not self._is_ready():
+            raise NoLeader
+        trust, machine, now = self._rows.trust(), self._rows.machine(request.subject), self._identity_store.now
+        if machine is None:
+            if request.subject.lower() in map(str.lower, trust.leaving):
+                return RemovalPlan(name=request.subject)
+            raise RPCError("no machine of that name is enrolled")
+        is_server = machine.role == SERVER
+        if is_server:
+            self._raft_ids(machine)
+        tokens = [each for each in self._rows.join_tokens() if is_server or each.id == machine.join_token]
+        holders = [each for each in self._rows.machines() if each.ends > now and each != machine]
+        if not is_server:
+            holders = [each for each in holders if each.role == CONSUL and machine.role != HTTPS]
+        return RemovalPlan(
+            name=machine.name,
+            role=machine.role,
+            is_alive=self._is_alive(machine.name),
+            revoked_tokens=tuple(each.id for each in tokens if each.ends > now),
+            ended_credentials=tuple(each.name for each in holders),
+        )
+
     @serves(enrollment.REMOVE)
     async def remove(self, request: OperatorRequest) -> Progress:
         """Begin the removal of a machine, unless that is under way."""
@@ -94,7 +142,7 @@ class Rotation(Family):
             if (machine := self._rows.machine(request.subject)) is not None:
                 shut = stages.with_removed(trust, machine)
                 if machine.role == SERVER:
-                    await self._take_out_of_raft(machine)
+                    await self.take_out_of_raft(machine)
                 await self._roll.publish(shut)
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
@@ -129,12 +177,14 @@ class Rotation(Family):
                 await self._publish_following(trust)
 
     async def prune_strangers(self) -> None:
-        """Forget failed members that are not enrolled: a machine that missed a removal brings its name back."""
+        """Forget the members that are gone and not enrolled. A machine that missed a removal brings its name back."""
         peers = {each.id for each in self._raft.configuration()[0].servers or ()}
+        names = []
         for member in self._lan.members():
-            is_gone = member.status is MemberStatus.FAILED and member.tags.get("id") not in peers
+            is_gone = member.status in GONE and member.tags.get("id") not in peers
             if is_gone and self._rows.machine(member.name) is None:
-                await self._forget(member.name)
+                names.append(member.name)
+        await asyncio.gather(*map(self._forget, names[:PRUNED_AT_ONCE_MAX]))
 
     async def _backdate_authorities(self) -> None:
         """Move the start of CAs that a fast clock has dated. Their keys stay, so no machine is cut off."""
@@ -164,8 +214,17 @@ class Rotation(Family):
         while any(map(self._lan.member, names)) and self._env.clock.monotonic() < deadline:
             await sleep(FORGOTTEN_LOOK_S)
 
-    async def _take_out_of_raft(self, machine: Machine) -> None:
-        """Before it is shut out, since its vote may be needed until then."""
+    async def take_out_of_raft(self, machine: Machine) -> None:
+        """Remove a server from Raft. Call it before its key is refused, since its vote may be needed until then."""
+        its = self._raft_ids(machine)
+        if machine.fingerprint == self._identity_store.fingerprint:
+            await self._raft.transfer_leadership()
+            raise NoLeader  # the call goes on to the next one
+        for id_ in its:
+            await self._raft.remove_server(id_)
+
+    def _raft_ids(self, machine: Machine) -> list[str]:
+        """Return a server's IDs in Raft. Raises RPCError if the others would have no quorum."""
         servers = self._raft.configuration()[0].servers or ()
         node = self._store.tables.nodes.get(fold(machine.name))
         known = {each.id: self._directory.by_id(each.id) for each in servers}
@@ -177,11 +236,7 @@ class Rotation(Family):
         others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
         if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
             raise RPCError(f"without {machine.name} there would be no quorum: add a server, or remove dead ones first")
-        if machine.fingerprint == self._identity_store.fingerprint:
-            await self._raft.transfer_leadership()
-            raise NoLeader  # the call goes on to the next one
-        for id_ in its:
-            await self._raft.remove_server(id_)
+        return its
 
     def _is_alive(self, name: str) -> bool:
         member = self._lan.member(name)
@@ -203,6 +258,10 @@ class Rotation(Family):
                 is_alive=self._is_alive(each.name),
                 is_current=self._is_current(each, trust),
                 ends=each.ends,
+                release=self._presence.release(each),
+                last_contact=self._presence.last_contact(each),
+                join_token=each.join_token,
+                retire_after_s=each.retire_after_s,
             )
             for each in self._rows.machines()
         )

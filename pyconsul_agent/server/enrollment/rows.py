@@ -11,14 +11,15 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.enrollment import Machine, StoredJoinToken, Trust
+from pyconsul_agent.structs.enrollment import Departures, Machine, StoredJoinToken, Trust
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.wire.enrollment import NewerFormat, decode_row, encode_row
 
-Row = Trust | Machine | StoredJoinToken
+Row = Trust | Machine | StoredJoinToken | Departures
 RowT = TypeVar("RowT", bound=Row)
 
 TRUST, MACHINES, JOIN_TOKENS = (f"pyconsul-enrollment/{name}" for name in ("trust", "machine/", "join/"))
+DEPARTURES = "pyconsul-enrollment/departures"
 
 
 class Rows:
@@ -29,6 +30,8 @@ class Rows:
         self._store = store
         self._proposer = proposer
         self._trust: tuple[SystemMetadataEntry | None, Trust] = None, Trust()
+        self._machines: dict[str, Machine] = {}
+        """The rows of the last scan by their text, so that a change of one does not decode all."""
 
     @property
     def version(self) -> tuple[int, int]:
@@ -64,7 +67,13 @@ class Rows:
 
     def machines(self) -> list[Machine]:
         """In the order of their names."""
-        return self._all(Machine, MACHINES)
+        known, entries = self._machines, self._store.tables.system_metadata.scan(fold(MACHINES))
+        self._machines = {entry.value: known.get(entry.value) or _read(Machine, entry) for entry in entries}
+        return list(self._machines.values())
+
+    def departures(self) -> Departures:
+        """Return the record of retirements."""
+        return self._one(Departures, DEPARTURES) or Departures()
 
     def join_token(self, id: str) -> StoredJoinToken | None:
         """By its ID."""
@@ -96,6 +105,8 @@ class Rows:
 def _key(row: Row) -> str:
     if isinstance(row, Trust):
         return TRUST
+    if isinstance(row, Departures):
+        return DEPARTURES
     return MACHINES + row.name.lower() if isinstance(row, Machine) else JOIN_TOKENS + row.id
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.grants import ADMIN, token_secret
+from pyconsul_agent.runtime.enrollment.grants import admin_secret
 from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, IdentityStore
 from pyconsul_agent.runtime.rpc.requests import RPCService
 from pyconsul_agent.serf.consul import parse_server
@@ -20,14 +20,17 @@ from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.confirmation import Confirmation
 from pyconsul_agent.server.enrollment.credentials import Issuer
 from pyconsul_agent.server.enrollment.granting import EarlierCluster, GrantService
+from pyconsul_agent.server.enrollment.join_tokens import JoinTokenEndpoints
 from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.presence import Presence
+from pyconsul_agent.server.enrollment.retirement import Retirement
 from pyconsul_agent.server.enrollment.roster import Roster
 from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.protocols import Endpoint, Remote
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest
+from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest, Trust
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
@@ -42,7 +45,7 @@ CREDENTIALS_WARNED_S = 28 * 86400
 class EnrollmentService:
     """Implements `server.protocols.ServerEnrollment`. `lifetime_s` is that of the certificates that this server signs.
 
-    `earlier` raises RPCError until the agent has started.
+    `earlier` raises RPCError until the agent has started. `keys_changed` is called when `is_enrolled` has changed.
     """
 
     def __init__(
@@ -54,12 +57,17 @@ class EnrollmentService:
         lifetime_s: int,
         earlier: Callable[[], EarlierCluster],
         backups: Backups,
+        *,
+        https_names: Sequence[str],
+        keys_changed: Callable[[], None],
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
         self._core = core
         self._remote = remote
         self._identity_store = identity_store
         self._lifetime_s = lifetime_s
+        self._https_names = https_names
+        self._keys_changed = keys_changed
         self._earlier = earlier
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
@@ -68,16 +76,21 @@ class EnrollmentService:
         self._roll = MachineList(
             rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, identity_store, self._roster
         )
+        self._presence = presence = Presence(core, rows)
         self._admission = Admission(
+            rows, self._roll, presence, self._log, now=lambda: identity_store.now, is_ready=is_ready
+        )
+        self._join_tokens = JoinTokenEndpoints(
             rows,
             self._roll,
-            self._log,
+            presence,
             now=lambda: identity_store.now,
             agreed_now=core.agreed_time.certain_s,
             token_bytes=env.token_bytes,
             is_ready=is_ready,
         )
-        self._rotation = Rotation(core, rows, self._roll, identity_store, is_ready)
+        self._rotation = Rotation(core, rows, self._roll, identity_store, presence, is_ready)
+        self._retirement = Retirement(core, rows, self._roll, presence, self._rotation.take_out_of_raft, is_ready)
         self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
@@ -91,9 +104,21 @@ class EnrollmentService:
             self._clients = self._rows.version, keys
         return fingerprint in self._clients[1]
 
+    def is_enrolled(self, fingerprint: str) -> bool:
+        """Whether this is the key of any enrolled machine or holder of credentials."""
+        return fingerprint in self._roster.fingerprints()
+
     def endpoints(self) -> list[Endpoint]:
         """See `ServerEnrollment`."""
-        families = (self._admission, self._rotation, self._issuer, self._backup_key, self._confirmation)
+        families = (
+            self._admission,
+            self._join_tokens,
+            self._rotation,
+            self._retirement,
+            self._issuer,
+            self._backup_key,
+            self._confirmation,
+        )
         return [each for family in families for each in family.endpoints()]
 
     def hosts(self) -> dict[str, str]:
@@ -128,6 +153,7 @@ class EnrollmentService:
             self._remote,
             others,
             lifetime_s=self._lifetime_s,
+            https_names=self._https_names,
             earlier=self._earlier,
         )
 
@@ -157,17 +183,18 @@ class EnrollmentService:
                 if not self._roll.is_complete:
                     await self.establish()
                 await self._rotation.advance()
+            await self._retirement.tidy_up()
             await self._rotation.prune_strangers()
 
     async def follow(self) -> None:
         """Until cancelled: take over each generation from the state, and renew this server's certificate."""
-        own = self._identity_store
+        own, keys = self._identity_store, self._roster.fingerprints()
         while True:
             stated = self._rows.trust()
-            if stated.generation > own.trust.generation and self._core.raft.settled:
-                own.sign_own(stated, self._lifetime_s)
+            if _supersedes(stated, own.trust) and self._core.raft.settled:
+                own.sign_own(stated, self._lifetime_s, self._https_names)
             elif own.renewal_in_s == 0:
-                own.sign_own(own.trust, self._lifetime_s)
+                own.sign_own(own.trust, self._lifetime_s, self._https_names)
             if stated.generation and own.identity.founding:
                 own.change(replace(own.identity, founding=False))
             if own.identity.is_recovering and stated.generation >= own.trust.generation:
@@ -179,6 +206,10 @@ class EnrollmentService:
             if self._core.raft.settled:
                 self._roster.update()
                 await self._roster.store()
+            if keys is not self._roster.fingerprints():
+                keys = self._roster.fingerprints()
+                self._keys_changed()
+            self._presence.observe()
             await sleep(LOOK_S)
 
     async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
@@ -206,7 +237,7 @@ class EnrollmentService:
             self._throttled.say(self._log.warn, "this server is not among the enrolled machines", error=problem)
 
     async def _write_admin_token(self) -> None:
-        secret, env = token_secret(self._identity_store.trust.seeds[-1], ADMIN), self._core.env
+        secret, env = admin_secret(self._identity_store.trust), self._core.env
         if secret == self._admin_token:
             return
         path = f"{self._core.config.data_dir}/{ADMIN_FILE}"
@@ -216,3 +247,10 @@ class EnrollmentService:
             self._throttled.say(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
         else:
             self._admin_token = secret
+
+
+def _supersedes(stated: Trust, own: Trust) -> bool:
+    """Whether the state's trust is newer, or has the fields that release 0.3.0 left out of this server's copy."""
+    if stated.generation != own.generation:
+        return stated.generation > own.generation
+    return (stated.admin_salt, stated.horizon, stated.lasting) != (own.admin_salt, own.horizon, own.lasting)

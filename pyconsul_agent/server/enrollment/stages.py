@@ -21,7 +21,8 @@ TokenBytes = Callable[[int], bytes]
 PENDING_MAX = 16
 """Keys or CAs of rotations that later ones have overtaken."""
 REMOVED_MAX = 1024
-"""Beyond so many removed keys a removal is treated as a server's, after which half of them can be forgotten."""
+"""Beyond so many removed keys, the leader drops the older half."""
+LASTING_MAX = 256
 AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
 
 
@@ -38,16 +39,36 @@ def secrets_digest(trust: Trust, role: str) -> str:
     return hashlib.sha256(" ".join(held).encode()).hexdigest()
 
 
-def with_removed(trust: Trust, machine: Machine) -> Trust:
-    """The first stage of a removal. It has no new secret, since the machine may still get to see it."""
-    _refuse_if_crowded(trust)
-    is_thorough = SERVER in (machine.role, trust.removal) or len(trust.removed) >= REMOVED_MAX
-    if machine.role == HTTPS and not is_thorough:  # it holds no secret of the cluster
-        return replace(trust, removed=(*trust.removed, machine.fingerprint))
+def gossip_key_digest(trust: Trust) -> str:
+    """Return a digest of the newest gossip key."""
+    return hashlib.sha256(trust.gossip_keys[-1].encode()).hexdigest()
+
+
+def with_retired(trust: Trust, machine: Machine) -> Trust:
+    """Return the trust that refuses the machine's key, with all its secrets unchanged."""
+    lasting = trust.lasting if machine.role == CLIENT else (*trust.lasting, machine.fingerprint)
     return replace(
         trust,
         servers=tuple(each for each in trust.servers if each != machine.fingerprint),
         removed=(*trust.removed, machine.fingerprint),
+        lasting=lasting[-LASTING_MAX:],
+    )
+
+
+def with_fewer_records(trust: Trust) -> Trust:
+    """Drop the older removed keys of clients. From the `horizon` on, servers accept only enrolled clients."""
+    kept = {*trust.lasting, *trust.removed[-REMOVED_MAX // 2 :]}
+    return replace(trust, removed=tuple(each for each in trust.removed if each in kept), horizon=trust.generation + 1)
+
+
+def with_removed(trust: Trust, machine: Machine) -> Trust:
+    """The first stage of a removal. It has no new secret, since the machine may still get to see it."""
+    _refuse_if_crowded(trust)
+    is_thorough = SERVER in (machine.role, trust.removal)
+    if machine.role == HTTPS and not is_thorough:  # it holds no secret of the cluster
+        return with_retired(trust, machine)
+    return replace(
+        with_retired(trust, machine),
         leaving=(*trust.leaving, machine.name),
         stage=SHUT,
         removal=SERVER if is_thorough else CLIENT,
@@ -88,8 +109,7 @@ def following(trust: Trust, now: int, token_bytes: TokenBytes) -> Trust:
             seeds=trust.seeds[-1:],
             stage=DROP,
         )
-    removed = trust.removed[-REMOVED_MAX // 2 :] if of_server else trust.removed
-    return replace(trust, removed=removed, leaving=(), stage="", removal="")
+    return replace(trust, leaving=(), stage="", removal="")
 
 
 def _newest_first(some: tuple[T, ...]) -> tuple[T, ...]:

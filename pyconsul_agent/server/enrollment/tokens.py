@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.grants import ADMIN, DNS, token_secret
+from pyconsul_agent.runtime.enrollment.grants import DNS, admin_secret, agent_secret, token_secret
 from pyconsul_agent.server.endpoints.acl.tokens import management_token
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.acl import BATCH_ROWS
@@ -70,7 +70,7 @@ class EnrollmentTokens:
 
 def _wanted(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
     """The management token first, of the newest seed alone. The others outlast a rotation, so that no request fails."""
-    yield management_token("Enrollment: admin.token of the servers", token_secret(trust.seeds[-1], ADMIN))
+    yield management_token("Enrollment: admin.token of the servers", admin_secret(trust))
     link = ACLTokenPolicyLink(id=DNS_POLICY.id, name=DNS_POLICY.name)
     removed = set(trust.removed)
     for seed in trust.seeds:
@@ -78,7 +78,7 @@ def _wanted(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
         for machine in machines:
             if machine.fingerprint not in removed and machine.role != HTTPS:
                 yield ACLToken(
-                    secret_id=token_secret(seed, machine.fingerprint),
+                    secret_id=agent_secret(seed, machine),
                     description=f"Enrollment: agent of {machine.name}",
                     node_identities=(ACLNodeIdentity(node_name=machine.name, datacenter=trust.datacenter),),
                 )

@@ -6,9 +6,10 @@ import json
 import pytest
 
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.cli.commands import cluster, cluster_takeover
+from pyconsul_agent.cli.commands import cluster, cluster_machines, cluster_takeover
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
+from pyconsul_agent.structs.enrollment import UNDECIDED
 from pyconsul_agent.wire.join_token import JoinToken, digest_of
 
 TOKEN = JoinToken("client", "ab" * 32, bytes(24))
@@ -20,7 +21,7 @@ def run(tmp_path, monkeypatch):
     (tmp_path / "admin.token").write_text("secret\n")
     monkeypatch.setattr(cluster, "POLL_S", 0)
 
-    def command(words, arguments, *answers):
+    def command(words, arguments, *answers, stdin=None):
         left, asked = list(answers), []
 
         def request(self, call):
@@ -33,7 +34,12 @@ def run(tmp_path, monkeypatch):
         monkeypatch.setattr(API, "reply", request)
         out, err = io.StringIO(), io.StringIO()
         line = ["cluster", *words.split(), f"-data-dir={tmp_path}", *arguments]
-        return main(line, out=out, err=err, stdin=io.BytesIO(), environ={}), out.getvalue(), err.getvalue(), asked
+        return (
+            main(line, out=out, err=err, stdin=stdin or io.BytesIO(), environ={}),
+            out.getvalue(),
+            err.getvalue(),
+            asked,
+        )
 
     return command
 
@@ -72,6 +78,66 @@ def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkey
     code, out, _, asked = run("takeover", [], machines(), machines("s4", "c1"))
     assert (code, [method for _, method, _ in asked]) == (0, ["POST", "GET"])
     assert "Servers that have not returned: s1. " in out and "Clients" not in out
+
+
+def test_machines_are_listed_as_a_table_and_as_json(run):
+    web = {"Name": "web", "Role": "client", "Alive": False, "LastContact": 60, "JoinToken": "abc", "RetireAfter": 3600}
+    listed = {"Machines": [{"Name": "s1", "Role": "server", "Alive": True, "Release": "9.9"}, web]}
+    assert run("machines", [], listed)[1].splitlines() == [
+        "Name  Role    Status  Release  Last contact          Join token",
+        "s1    server  alive   9.9      now                   -",
+        "web   client  absent  -        1970-01-01T00:01:00Z  abc (ephemeral, 1h)",
+    ]
+    found = json.loads(run("machines", ["-format=json"], listed)[1])
+    assert [(each["Name"], each["Role"], each["RetireAfter"]) for each in found] == [
+        ("s1", "server", None),
+        ("web", "client", "1h"),
+    ]
+
+
+def test_retire_waits_for_gossip_and_continues_after_a_refusal(run, monkeypatch):
+    monkeypatch.setattr(cluster_machines, "RETRY_S", 0)
+    undecided, alive = Reply(500, 0, UNDECIDED.encode()), Reply(500, 0, b"b is alive")
+    answers = undecided, {"Name": "a", "Role": "client"}, alive, {"Name": "c", "Role": ""}
+    code, out, errors, _ = run("retire", ["a", "b", "c", "-token=mine"], *answers)
+    assert (code, out) == (1, "Retired a\nc is already retired\n")
+    assert "Waiting until gossip" in errors and "cannot retire b: b is alive" in errors
+
+
+class Terminal(io.BytesIO):
+    def isatty(self):
+        return True
+
+
+def test_a_removal_shows_its_plan_in_a_dry_run_and_before_it_asks_on_a_terminal(run):
+    plan = {"Name": "b", "Role": "client", "Alive": False, "RevokedTokens": ["abc"], "EndedCredentials": None}
+    code, out, _, asked = run("remove", ["b", "-dry-run"], plan)
+    assert (code, len(asked)) == (0, 1) and "join tokens: abc" in out and "`cluster retire b`" in out
+    code, _, errors, asked = run("remove", ["b"], plan, stdin=Terminal(b"\n"))
+    assert (code, len(asked)) == (1, 1) and "Remove b? [y/N] Nothing was removed" in errors
+    assert run("remove", ["b"], plan, progress(2, "", "a"), stdin=Terminal(b"y\n"))[1].endswith("Removed b\n")
+    assert run("remove", ["-yes", "b"], progress(2, "", "a"), stdin=Terminal())[0] == 0
+
+
+def test_an_ordinary_token_that_an_older_agent_makes_instead_of_an_ephemeral_one_is_revoked(run):
+    code, out, errors, asked = run("token", ["-ephemeral"], {"ID": "abc", "Token": "PYC1-x"}, {})
+    assert (code, out) == (1, "") and "release 0.3.0" in errors
+    assert asked[0][2]["RetireAfter"] == 3600 and asked[1][1:] == ("DELETE", {"Subject": "abc"})
+
+
+@pytest.mark.parametrize("flags", ["-retire-after=1h", "-ephemeral -server", "-ephemeral -retire-after=0s"])
+def test_contradictory_flags_of_an_ephemeral_token_are_refused(run, flags):
+    code, _, _, asked = run("token", flags.split())
+    assert (code, asked) == (1, [])
+
+
+def test_rotate_admin_waits_until_the_running_servers_have_the_new_token(run):
+    def servers(*, is_current):
+        return {"Generation": 3, "Machines": [{"Role": "server", "Alive": True, "Current": is_current}]}
+
+    answers = servers(is_current=False), servers(is_current=False), servers(is_current=True)
+    code, out, _, asked = run("rotate admin", [], *answers)
+    assert (code, len(asked)) == (0, 3) and out.startswith("Replaced admin.token")
 
 
 def test_a_whole_token_is_revoked_by_its_id(run):

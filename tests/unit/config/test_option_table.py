@@ -171,6 +171,7 @@ def process(options):
 
 ELSEWHERE = {
     "enrollment.ca_copy": ("tests/sim/test_enrollment_ca_copy.py", "def test_the_copy_follows"),
+    "enrollment.https_names": ("tests/sim/test_enrollment_changes.py", "def test_the_servers_choose_the_extra_names"),
     "backup.interval": ("tests/sim/test_backups.py", "def test_an_interval_of_0_switches_backups_off"),
     "backup.path": ("tests/sim/test_backups.py", "def test_backups_go_to_the_folder_that_is_configured"),
     "backup.retain": ("tests/sim/test_backups.py", "def test_a_failing_disk_is_named"),

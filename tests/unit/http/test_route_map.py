@@ -9,6 +9,7 @@ OURS |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history
 OURS |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
 OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
 OURS |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
+OURS |= {f"/v1/operator/enrollment/{name}" for name in ("removal-plan", "retirement")}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
 /v1/session/create PUT

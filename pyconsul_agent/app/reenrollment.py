@@ -1,0 +1,148 @@
+"""Enrolls a machine again before its agent is made: a client that is promoted, or a retired ephemeral machine."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from contextlib import aclosing
+from functools import partial
+
+from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.config.enrolled import TOKEN_FILE_BYTES_MAX, role_of_token, stored_identity
+from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConfigError, ConsulError, reason_of
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment import certificates, vouchers
+from pyconsul_agent.runtime.enrollment.census import address_of
+from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.final_stop import NEXT_KEY_FILE
+from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE, own_key, write_identity
+from pyconsul_agent.runtime.enrollment.peers import accepts_server
+from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.structs.enrollment import SERVER, GrantReply, GrantRequest, Identity
+from pyconsul_agent.wire.join_token import parse_join_token
+
+TOKEN_FILE = "enrollment.token"  # noqa: S105  (a file name)
+"""The join token of an ephemeral machine, which is usually given only at the first start."""
+PROMOTION_ATTEMPTS_MAX = 12
+"""The machine runs no agent in the meantime, so it does not wait for servers forever."""
+
+
+def keep_token(files: Files, data_dir: str, identity: Identity, token: str) -> None:
+    """Save the join token if the machine is ephemeral, and otherwise delete a saved one. Raises OSError."""
+    path = f"{data_dir}/{TOKEN_FILE}"
+    if vouchers.claimed(identity.grant.voucher).retire_after_s:
+        files.write_atomic(path, token.encode())
+    elif files.exists(path):
+        files.remove(path)
+
+
+def is_due(options: Options, files: Files) -> bool:
+    """Whether this enrolled machine was retired, or is a client that was given a server token."""
+    is_promoted = options.enrolled is not None and bool(options.enrolled.join_token)
+    return is_promoted or files.exists(f"{options.data_dir}/{NEXT_KEY_FILE}")
+
+
+async def enroll_again(
+    options: Options, env: Env, log: Log, seeds: Seeds, exchange_of: Callable[[issuing.Key], Exchange]
+) -> None:
+    """Ask the servers for a new grant, and save it. Raises ConfigError.
+
+    The file with the next key is deleted last. After a crash, the next start thus repeats the request with the same
+    key, which the servers then know.
+    """
+    files, data_dir = env.files, options.data_dir
+    unlock = lock_data_dir(files, data_dir)
+    try:
+        identity, token = stored_identity(files, data_dir) or Identity(), _token(options, files)
+        next_key = f"{data_dir}/{NEXT_KEY_FILE}"
+        key = _read_key(files, next_key) if files.exists(next_key) else own_key(files, data_dir, make=False)
+        request = GrantRequest(
+            name=identity.name,
+            secret=parse_join_token(token).secret,
+            voucher=identity.grant.voucher,
+            promotes=options.server,
+        )
+        reply = await _ask_until_answered(options, log, seeds, exchange_of(key), identity, request)
+        if reply.grant is None:
+            raise ConfigError(_failure(options, reply.refusal))
+        if options.server and reply.grant.role != SERVER:
+            raise ConfigError(_failure(options, "a server runs release 0.3.0, which cannot do this: upgrade it"))
+        identity = replace(identity, grant=reply.grant)
+        files.write_atomic(f"{data_dir}/{KEY_FILE}", issuing.key_pem(key).encode())
+        keep_token(files, data_dir, identity, token)
+        write_identity(files, f"{data_dir}/{IDENTITY_FILE}", identity)
+        if files.exists(next_key):
+            files.remove(next_key)
+            files.sync_dir(data_dir)
+    except OSError as error:
+        raise ConfigError(f"cannot save the enrollment: {reason_of(error)}; fix this and restart the agent") from None
+    finally:
+        unlock()
+    log.info("Promoted to a server" if options.server else "Enrolled again after a retirement")
+
+
+def _token(options: Options, files: Files) -> str:
+    """Return the join token of this start, or else the saved one."""
+    given = options.enrolled and (options.enrolled.join_token or options.enrolled.unused_token)
+    if given and role_of_token(given):
+        return given
+    try:
+        saved = files.read(f"{options.data_dir}/{TOKEN_FILE}", bytes_max=TOKEN_FILE_BYTES_MAX).decode(errors="replace")
+    except FileNotFoundError:
+        saved = ""
+    if not role_of_token(saved):
+        raise ConfigError(_failure(options, f"{TOKEN_FILE} is missing or damaged: give it -join-token"))
+    return saved
+
+
+def _read_key(files: Files, path: str) -> issuing.Key:
+    try:
+        return issuing.load_key(files.read(path).decode("ascii", "replace"))
+    except ValueError:
+        raise ConfigError(f"{path} is damaged: delete it and restart the agent") from None
+
+
+def _failure(options: Options, cause: str) -> str:
+    if options.server:
+        return f"cannot promote this client to a server: {cause}. Without the server token, it starts as a client"
+    return f"this ephemeral machine was retired, and cannot enroll again: {cause}"
+
+
+async def _ask_until_answered(
+    options: Options, log: Log, seeds: Seeds, exchange: Exchange, identity: Identity, request: GrantRequest
+) -> GrantReply:
+    """Ask the servers that the machine saw last, and those of `retry_join`, until one grants or refuses."""
+    trust = identity.grant.trust
+    attempts_max = PROMOTION_ATTEMPTS_MAX if options.server else options.retry_max
+    for attempt in itertools.count(1):
+        failures: dict[str, ConsulError] = {}
+        async with aclosing(seeds.addresses(failures.__setitem__)) as configured:
+            addresses = [*map(address_of, identity.servers), *[each async for each in configured]]
+        for host, port in dict.fromkeys(addresses):
+            try:
+                return await exchange.ask(
+                    host,
+                    port,
+                    request,
+                    authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
+                    wrong_clock=_pass_over,
+                    accepts=partial(accepts_server, trust),
+                )
+            except ConsulError as error:
+                failures[endpoint(host, port)] = error
+        causes = "; ".join(f"{server}: {error}" for server, error in failures.items()) or "no server was found"
+        if attempt > attempts_max > 0:
+            break
+        log.warn("Cannot enroll yet, trying again", error=causes)
+        await sleep(options.retry_interval)
+    return GrantReply(refusal=causes)
+
+
+def _pass_over(cause: str) -> None:
+    raise ConsulError(cause)

@@ -1,0 +1,105 @@
+"""`cluster machines` and `cluster retire`: the enrolled machines, and the routine end of one."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, span, utc
+from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.structs.enrollment import HTTPS, UNDECIDED
+
+RETRY_S = 0.5
+UNDECIDED_S_MAX = 60.0
+"""How long `retire` waits for gossip to notice that a machine has crashed."""
+
+
+def run_machines(context: Context, arguments: Sequence[str]) -> int:
+    """List every enrolled machine."""
+    at_most(arguments, 0)
+    if context.text("format") not in ("table", "json"):
+        raise Failure("-format must be table or json")
+    with failing("Error", APIError):
+        machines = [_described(each) for each in ask(context, "GET", "machines")["Machines"]]
+    context.say(json.dumps(machines, indent=4) if context.text("format") == "json" else _table(machines))
+    return 0
+
+
+def _described(machine: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a machine as `-format=json` shows it. What is unknown or does not apply is None."""
+    status = "alive" if machine["Alive"] else "absent"
+    return {
+        "Name": machine["Name"],
+        "Role": machine["Role"],
+        "Status": None if machine["Role"] == HTTPS else status,
+        "Release": machine.get("Release"),
+        "LastContact": utc(machine["LastContact"]) if machine.get("LastContact") else None,
+        "JoinToken": machine.get("JoinToken"),
+        "Ephemeral": bool(machine.get("RetireAfter")),
+        "RetireAfter": span(machine["RetireAfter"]) if machine.get("RetireAfter") else None,
+    }
+
+
+def _table(machines: Sequence[Mapping[str, Any]]) -> str:
+    rows = [["Name", "Role", "Status", "Release", "Last contact", "Join token"]]
+    for each in machines:
+        last_contact = "now" if each["Status"] == "alive" else each["LastContact"]
+        token = f"{each['JoinToken']} (ephemeral, {each['RetireAfter']})" if each["Ephemeral"] else each["JoinToken"]
+        cells = (each["Name"], each["Role"], each["Status"], each["Release"], last_contact, token)
+        rows.append([cell or "-" for cell in cells])
+    return columnize(rows)
+
+
+def run_retire(context: Context, arguments: Sequence[str]) -> int:
+    """Retire each named machine. One that is refused does not keep the others from being retired."""
+    if not arguments:
+        return context.misused("The name of at least one machine is needed")
+    code = 0
+    for name in dict.fromkeys(arguments):
+        try:
+            retired = _retire(context, name)
+        except APIError as error:
+            code = context.complain(f"Error: cannot retire {name}: {error}")
+        else:
+            context.say(f"Retired {retired['Name']}" if retired["Role"] else f"{name} is already retired")
+    return code
+
+
+def _retire(context: Context, name: str) -> Any:
+    """Ask the leader, and wait while it cannot tell whether the machine is gone. Raises APIError."""
+    deadline, has_said = time.monotonic() + UNDECIDED_S_MAX, False
+    while True:
+        try:
+            return ask(context, "POST", "retirement", {"Subject": name})
+        except APIError as error:
+            if UNDECIDED not in str(error) or time.monotonic() > deadline:
+                raise
+        if not has_said:
+            context.err.write(f"{name} does not respond. Waiting until gossip reports it as failed.\n")
+            has_said = True
+        time.sleep(RETRY_S)
+
+
+MACHINES = Command(
+    "consul cluster machines [options]",
+    "Lists every enrolled machine, including absent ones and the holders of `cluster credentials`.",
+    run_machines,
+    (DATA_DIR, Flag("format", "string", "Output format: table or json.", "table")),
+    groups="C",
+)
+RETIRE = Command(
+    "consul cluster retire [options] NAME...",
+    "Retires machines that are gone, and whose disks you trust to be gone too. Their keys and tokens stop working, and "
+    "their names are free. No join token is revoked, and the CA and admin.token stay. A machine that is alive is "
+    "refused. For a stolen machine, use `cluster remove`.",
+    run_retire,
+    (DATA_DIR,),
+    groups="C",
+    flags_follow=True,
+)

@@ -1,0 +1,46 @@
+"""Validates `enrollment.https_names`."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+
+from pyconsul_agent import patterns
+from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, HTTPS, SERVER
+
+NAMES_MAX = 32
+NAME_LENGTH_MAX = 253
+HOST_NAME = patterns.pattern(r"(\*\.)?([A-Za-z0-9_-]{1,63}\.)*[A-Za-z0-9_-]{1,63}")
+
+
+def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> None:
+    """Raise ConfigError for a name that is malformed, or with which a client could pass for a server."""
+    if len(names) > NAMES_MAX:
+        raise ConfigError(f"enrollment.https_names has {len(names)} names, and the limit is {NAMES_MAX}")
+    for name in names:
+        if _is_address(name):
+            continue
+        if len(name) > NAME_LENGTH_MAX or not HOST_NAME.fullmatch(name):
+            raise ConfigError(
+                f"enrollment.https_names: {name!r} is not a DNS name or an IP address; "
+                "write it in ASCII, without a scheme, port or final dot"
+            )
+        if _matches_role(name.lower(), datacenter.lower(), domain.strip(".").lower()):
+            raise ConfigError(f"enrollment.https_names: {name!r} is reserved, since such names prove an agent's role")
+
+
+def _is_address(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _matches_role(name: str, datacenter: str, domain: str) -> bool:
+    """Whether the name covers ROLE.DATACENTER.DOMAIN or NODE.server.DATACENTER.DOMAIN."""
+    if not name.endswith(f".{domain}"):
+        return False
+    labels = name.removesuffix(f".{domain}").split(".")
+    return labels[-1] == datacenter and len(labels) >= 2 and labels[-2] in ("*", SERVER, CLIENT, HTTPS, EPHEMERAL)

@@ -1,0 +1,49 @@
+"""Vouchers: the servers' signed statement that a client was enrolled at some generation, and on which terms.
+
+A client receives one with each grant. It shows it when the cluster has no row for its key, after a restore or after
+its retirement. The signature is an HMAC under the newest seed, which only servers know.
+"""
+
+from __future__ import annotations
+
+import hmac
+
+from pyconsul_agent import patterns
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.enrollment import Machine, Trust
+
+FORM = patterns.pattern(r"([0-9]{1,18}):([0-9]{1,18}):([0-9a-f]*):([0-9a-f]{64}):[0-9a-f]{64}")
+
+
+class Voucher(Record):
+    """The terms in a voucher. All are empty for a text that is not one."""
+
+    generation: int = 0
+    retire_after_s: int = 0
+    join_token: str = ""
+    fingerprint: str = ""
+
+
+def issue(trust: Trust, machine: Machine) -> str:
+    """Return the voucher of an enrolled machine."""
+    terms = f"{trust.generation}:{machine.retire_after_s}:{machine.join_token}:{machine.fingerprint}"
+    return f"{terms}:{_signature(trust, machine.name, terms)}"
+
+
+def claimed(text: str) -> Voucher:
+    """Return a voucher's terms without verifying them."""
+    if (match := FORM.fullmatch(text)) is None:
+        return Voucher()
+    return Voucher(generation=int(match[1]), retire_after_s=int(match[2]), join_token=match[3], fingerprint=match[4])
+
+
+def verified(trust: Trust, name: str, text: str) -> Voucher | None:
+    """Return a voucher's terms, if this cluster has issued it to a machine of this name."""
+    terms, _, signature = text.rpartition(":")
+    if FORM.fullmatch(text) and hmac.compare_digest(signature, _signature(trust, name, terms)):
+        return claimed(text)
+    return None
+
+
+def _signature(trust: Trust, name: str, terms: str) -> str:
+    return hmac.digest(trust.seeds[-1].encode(), f"voucher {name.lower()} {terms}".encode(), "sha256").hex()

@@ -1,0 +1,143 @@
+"""Creates, lists and revokes join tokens. The leader serves it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from pyconsul_agent.errors import NoLeader, RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.presence import Presence
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.structs import enrollment
+from pyconsul_agent.structs.enrollment import (
+    CLIENT,
+    JOIN_TOKEN_TTL_S_MAX,
+    RETIRE_AFTER_S_MAX,
+    RETIRE_AFTER_S_MIN,
+    SERVER,
+    SWITCH,
+    JoinTokenInfo,
+    JoinTokens,
+    OperatorRequest,
+    StoredJoinToken,
+)
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of
+
+JOIN_TOKENS_MAX = 1024
+ENDED_KEPT_S = 7 * 86400
+"""So long a token that has ended is still refused as such."""
+
+
+class JoinTokenEndpoints(Family):
+    """`is_ready`: whether this server leads and has applied all that was committed before."""
+
+    def __init__(
+        self,
+        rows: Rows,
+        roll: MachineList,
+        presence: Presence,
+        *,
+        now: Callable[[], int],
+        agreed_now: Callable[[], int],
+        token_bytes: Callable[[int], bytes],
+        is_ready: Callable[[], bool],
+    ) -> None:
+        self._rows = rows
+        self._roll = roll
+        self._presence = presence
+        self._now = now
+        self._agreed_now = agreed_now
+        self._token_bytes = token_bytes
+        self._is_ready = is_ready
+
+    @serves(enrollment.TOKEN_CREATE)
+    async def create(self, request: OperatorRequest) -> JoinTokenInfo:
+        """Return a new join token, which is shown this once."""
+        return await self._create(request, retire_after_s=0)
+
+    @serves(enrollment.EPHEMERAL_TOKEN_CREATE)
+    async def create_ephemeral(self, request: OperatorRequest) -> JoinTokenInfo:
+        """Return a new join token whose machines are retired automatically."""
+        if request.subject != CLIENT:
+            raise RPCError("an ephemeral token is for clients only")
+        if not RETIRE_AFTER_S_MIN <= request.retire_after_s <= RETIRE_AFTER_S_MAX:
+            raise RPCError("the time after which an ephemeral machine is retired must be between 1s and 8760h")
+        if not self._is_ready():
+            raise NoLeader
+        self._presence.require_upgraded_servers("an ephemeral token")
+        return await self._create(request, retire_after_s=request.retire_after_s)
+
+    async def _create(self, request: OperatorRequest, *, retire_after_s: int) -> JoinTokenInfo:
+        if request.subject not in (SERVER, CLIENT) or not 0 < request.ttl_s <= JOIN_TOKEN_TTL_S_MAX or request.uses < 0:
+            raise RPCError("a join token needs the role server or client, a TTL of 1s to 87600h, and no negative uses")
+        secret = self._token_bytes(SECRET_BYTES)
+        digest = digest_of(secret)
+        row = StoredJoinToken(
+            id=digest[:ID_CHARACTERS],
+            role=request.subject,
+            digest=digest,
+            ends=self._now() + request.ttl_s,
+            uses_max=request.uses,
+            retire_after_s=retire_after_s,
+        )
+        async with self._roll.changing() as trust:
+            if trust.removal == SERVER:  # the token would name a CA whose key that server has
+                raise RPCError("a server's removal is replacing the CA: repeat this in some seconds")
+            await self._delete_expired()
+            if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
+                raise RPCError(f"there are {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`")
+            await self._rows.put(row)
+            if retire_after_s:
+                await self._roll.count_ephemeral_token()
+        # While servers switch, some still show the former CA, which also vouches for the new one.
+        authority = trust.authorities[:2][-1] if trust.stage == SWITCH else trust.authorities[0]
+        return replace(_shown(row, 0), token=JoinToken(row.role, fingerprint_of(authority), secret).text())
+
+    async def _delete_expired(self) -> None:
+        stored, uses = self._rows.join_tokens(), self._uses()
+        kept_s = 0 if len(stored) >= JOIN_TOKENS_MAX else ENDED_KEPT_S
+        for old in stored:
+            if old.ends + kept_s <= self._agreed_now() and not _lets_machines_return(old, uses):
+                await self._rows.delete(old)
+
+    @serves(enrollment.TOKEN_LIST)
+    async def list(self, request: OperatorRequest) -> JoinTokens:
+        """Return the join tokens with which a machine can still enroll."""
+        if not self._is_ready():
+            raise NoLeader
+        uses, now = self._uses(), self._now()
+        rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row, uses))
+        return JoinTokens(tokens=tuple(_shown(row, uses[row.id]) for row in rows))
+
+    @serves(enrollment.TOKEN_REVOKE)
+    async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:
+        """Delete a join token. The machines that came with it stay."""
+        async with self._roll.changing() as trust:
+            if (row := self._rows.join_token(request.subject)) is None:
+                raise RPCError("there is no such join token: `cluster token -list` shows their IDs")
+            await self._roll.publish(trust)  # a state of an earlier generation loses its join tokens when restored
+            await self._rows.delete(row)
+        return _shown(replace(row, spent=0), self._uses()[row.id])
+
+    def _uses(self) -> Counter[str]:
+        return Counter(each.join_token for each in self._rows.machines())
+
+
+def _lets_machines_return(token: StoredJoinToken, uses: Counter[str]) -> bool:
+    """Whether enrolled machines would need this token after a retirement, even if it has expired."""
+    return token.retire_after_s > 0 and uses[token.id] > 0
+
+
+def _shown(row: StoredJoinToken, machines: int) -> JoinTokenInfo:
+    return JoinTokenInfo(
+        id=row.id,
+        role=row.role,
+        ends=row.ends,
+        uses=machines + row.spent,
+        uses_max=row.uses_max,
+        retire_after_s=row.retire_after_s,
+    )

@@ -1,0 +1,126 @@
+"""What a server knows about which enrolled machines are running, and for how long the others have been gone."""
+
+from __future__ import annotations
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.runtime.enrollment.renewal import generation_of
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.structs.enrollment import GENERATION_TAG, PROOF_TAG, SERVER, UNDECIDED, Machine
+from pyconsul_agent.structs.member import Member, MemberStatus, release_of
+
+OBSERVATION_S = 1.0
+STEP_S_MAX = 3.0
+"""A longer gap between observations counts as this long: this server was paused, and has seen nothing."""
+ARRIVAL_S = 30.0
+"""How long a machine that has not been seen yet may need to appear in gossip."""
+PROBES = 2
+
+
+class Sighting(MutableRecord):
+    """What this server has observed of one key since it started."""
+
+    absent_s: float = 0.0
+    last_contact: int = 0
+    release: str = ""
+
+
+class Presence:
+    """Every server observes, so that a new leader continues the count.
+
+    Absence is measured on the monotonic clock, and only while this server has a leader. So no wall clock matters, and
+    a server that was cut off or stopped does not count that time against the machines.
+    """
+
+    def __init__(self, core: Core, rows: Rows) -> None:
+        self._lan = core.lan
+        self._raft = core.raft
+        self._clock = core.env.clock
+        self._rows = rows
+        self._observed_at = self._clock.monotonic()
+        self._sightings: dict[str, Sighting] = {}
+
+    def observe(self) -> None:
+        """Note which machines gossip reports alive. Call it at least every OBSERVATION_S."""
+        elapsed_s = self._clock.monotonic() - self._observed_at
+        if elapsed_s < OBSERVATION_S:
+            return
+        self._observed_at += elapsed_s
+        counted_s = min(elapsed_s, STEP_S_MAX) if self._raft.leader_address else 0.0
+        earlier, self._sightings = self._sightings, {}
+        now = self._clock.wall_ns() // 10**9
+        for machine in self._rows.machines():
+            sighting = self._sightings[machine.fingerprint] = earlier.get(machine.fingerprint) or Sighting()
+            if (member := self._alive(machine.name)) is not None:
+                sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, release_of(member)
+            elif machine.fingerprint in earlier:
+                sighting.absent_s += counted_s
+
+    def is_alive(self, machine: Machine) -> bool:
+        """Whether gossip reports the machine alive."""
+        return self._alive(machine.name) is not None
+
+    def generation(self, machine: Machine) -> int:
+        """Return the generation of the trust that the machine shows in gossip; 0 if it shows none."""
+        return generation_of(self._lan.member(machine.name))
+
+    def absent_s(self, machine: Machine) -> float:
+        """Return for how long the machine has been gone, at least."""
+        return 0.0 if self.is_alive(machine) else self._sighting(machine).absent_s
+
+    def may_be_arriving(self, machine: Machine) -> bool:
+        """Whether this server has never seen the machine, and has not been waiting for long."""
+        sighting = self._sighting(machine)
+        return not sighting.last_contact and sighting.absent_s < ARRIVAL_S
+
+    def last_contact(self, machine: Machine) -> int:
+        """Return when the machine was last alive in gossip; 0 if that is unknown."""
+        if self.is_alive(machine):
+            return self._clock.wall_ns() // 10**9
+        return self._sighting(machine).last_contact or machine.last_contact
+
+    def release(self, machine: Machine) -> str:
+        """Return the release of pyconsul that the machine last ran; empty if that is unknown."""
+        member = self._lan.member(machine.name)
+        return release_of(member) if member else self._sighting(machine).release or machine.release
+
+    async def is_living(self, machine: Machine) -> bool:
+        """Return whether the machine runs. Raises RPCError while gossip reports it alive but it does not respond.
+
+        Gossip alone is not enough: it needs seconds to notice a crash, and after a partition it reports living
+        machines as failed for seconds. So the machine is also asked directly.
+        """
+        member = self._lan.member(machine.name)
+        if member is None or member.status is MemberStatus.LEFT:
+            return False
+        if not release_of(member):  # Consul responds to no probe
+            return member.status is MemberStatus.ALIVE
+        for _ in range(PROBES):
+            if await self._lan.reports.responds(member):
+                return True
+        if self.is_alive(machine):
+            raise RPCError(f"{UNDECIDED}: {machine.name} does not respond, but gossip still reports it alive")
+        return False
+
+    def old_servers(self) -> list[str]:
+        """Return the enrolled servers that run release 0.3.0, or did when they were last seen."""
+        return [each.name for each in self._rows.machines() if each.role == SERVER and self._is_old(each)]
+
+    def require_upgraded_servers(self, feature: str) -> None:
+        """Raise RPCError if a server could not honor this feature."""
+        if old := self.old_servers():
+            raise RPCError(f"{feature} needs a release later than 0.3.0 on all servers: upgrade {', '.join(old)}")
+
+    def _is_old(self, server: Machine) -> bool:
+        member = self._lan.member(server.name)
+        if member is not None and GENERATION_TAG in member.tags:
+            return PROOF_TAG not in member.tags
+        return not server.signs_nonce
+
+    def _alive(self, name: str) -> Member | None:
+        member = self._lan.member(name)
+        return member if member is not None and member.status is MemberStatus.ALIVE else None
+
+    def _sighting(self, machine: Machine) -> Sighting:
+        return self._sightings.get(machine.fingerprint) or Sighting()

@@ -1,0 +1,157 @@
+"""Retires machines that are gone, at an operator's request or automatically, and keeps their records bounded.
+
+See docs/internals/decisions/0021-retirement.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.errors import NoLeader, RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft.proposals import acting_as
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.enrollment import stages
+from pyconsul_agent.server.enrollment.machine_list import MachineList
+from pyconsul_agent.server.enrollment.presence import Presence
+from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.structs import enrollment
+from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorRequest, Retired, Trust
+
+BATCH_MAX = 64
+"""How many machines one round of `tidy_up` retires or updates."""
+NOTED_AFTER_S = 60.0
+"""After this absence, a machine's last contact is written to its row."""
+GOSSIP_KEY_KEPT_S = 3600.0
+"""How long a gossip key that a retired machine knows stays in use, so that one rotation covers many retirements."""
+
+
+class Retirement(Family):
+    """The leader runs it. `take_out_of_raft` raises RPCError if the other servers would have no quorum."""
+
+    def __init__(
+        self,
+        core: Core,
+        rows: Rows,
+        roll: MachineList,
+        presence: Presence,
+        take_out_of_raft: Callable[[Machine], Awaitable[None]],
+        is_ready: Callable[[], bool],
+    ) -> None:
+        self._env = core.env
+        self._agreed_time = core.agreed_time
+        self._log = core.log.named("enrollment")
+        self._rows = rows
+        self._roll = roll
+        self._presence = presence
+        self._take_out_of_raft = take_out_of_raft
+        self._is_ready = is_ready
+        self._known_key = ("", 0.0)
+        """The digest of the gossip key that a retired machine knows, and when this server noticed that."""
+
+    @serves(enrollment.RETIRE)
+    async def retire(self, request: OperatorRequest) -> Retired:
+        """Retire a machine that is gone. Repeating it succeeds and changes nothing."""
+        if not self._is_ready():
+            raise NoLeader
+        probed = self._rows.machine(request.subject)
+        if probed is not None and await self._presence.is_living(probed):
+            raise RPCError(f"{probed.name} is alive: stop its agent first, or run `cluster remove` if it was stolen")
+        async with self._roll.changing() as trust:
+            machine = self._rows.machine(request.subject)
+            if machine is None:
+                if request.subject.lower() not in self._rows.departures().names:
+                    await self._roll.refuse_unknown(trust, request.subject)
+                return Retired(name=request.subject)
+            if probed is None or machine.fingerprint != probed.fingerprint or self._presence.is_alive(machine):
+                raise RPCError(f"{machine.name} has just enrolled or returned, and was not retired")
+            if machine.retire_after_s:
+                await self._rows.delete(machine)
+            else:
+                await self._refuse_key(trust, machine)
+            await self._roll.count_departure(machine.name)
+        self._log.info("machine retired", node=machine.name, role=machine.role)
+        return Retired(name=machine.name, role=machine.role)
+
+    async def _refuse_key(self, trust: Trust, machine: Machine) -> None:
+        """List the key as removed. The machine list then deletes its row, and the join token that the row names."""
+        if machine.role == SERVER:
+            await self._take_out_of_raft(machine)
+        if machine.join_token:
+            await self._roll.keep_use(machine)
+            await self._rows.put(replace(machine, join_token=""))
+        await self._roll.publish(stages.with_retired(trust, machine))
+
+    async def tidy_up(self) -> None:
+        """Do one round of the automatic work. Raises RPCError or RaftError when this server no longer leads."""
+        with acting_as("enrollment"):
+            await self._retire_overdue()
+            await self._note_last_contacts()
+            await self._drop_old_records()
+            await self._replace_known_gossip_key()
+
+    def _is_overdue(self, machine: Machine) -> bool:
+        presence = self._presence
+        return 0 < machine.retire_after_s <= presence.absent_s(machine) and not presence.may_be_arriving(machine)
+
+    async def _is_gone(self, machine: Machine) -> bool:
+        try:
+            return not await self._presence.is_living(machine)
+        except RPCError:  # gossip reports it alive again
+            return False
+
+    async def _retire_overdue(self) -> None:
+        overdue = [each for each in self._rows.machines() if self._is_overdue(each)][:BATCH_MAX]
+        verdicts = await asyncio.gather(*map(self._is_gone, overdue))
+        gone = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
+        if not gone:
+            return
+        async with self._roll.changing():
+            for machine in gone:
+                if self._rows.machine(machine.name) == machine and self._is_overdue(machine):
+                    await self._rows.delete(machine)
+                    self._log.info("ephemeral machine retired", node=machine.name, join_token=machine.join_token)
+            await self._roll.count_departure()
+
+    def _unnoted(self) -> list[Machine]:
+        """Return the rows of absent machines whose last contact is missing there, with it filled in."""
+        presence, rows = self._presence, []
+        for machine in self._rows.machines():
+            last_contact = presence.last_contact(machine)
+            if presence.absent_s(machine) >= NOTED_AFTER_S and last_contact > machine.last_contact:
+                rows.append(replace(machine, last_contact=last_contact, release=presence.release(machine)))
+        return rows[:BATCH_MAX]
+
+    async def _note_last_contacts(self) -> None:
+        if self._unnoted():
+            async with self._roll.changing():
+                for machine in self._unnoted():
+                    await self._rows.put(machine)
+
+    async def _drop_old_records(self) -> None:
+        """Servers of 0.3.0 would accept the dropped keys again, so this waits for their upgrade."""
+        trust = self._rows.trust()
+        if len(trust.removed) > stages.REMOVED_MAX and not trust.stage and not self._presence.old_servers():
+            async with self._roll.changing() as current:
+                await self._roll.publish(stages.with_fewer_records(current))
+
+    async def _replace_known_gossip_key(self) -> None:
+        trust, now = self._rows.trust(), self._env.clock.monotonic()
+        if not trust.generation or (digest := stages.gossip_key_digest(trust)) != self._rows.departures().gossip_key:
+            return
+        if digest != self._known_key[0]:
+            self._known_key = digest, now
+        if trust.stage or now - self._known_key[1] < GOSSIP_KEY_KEPT_S or self._would_cut_off_a_member():
+            return
+        async with self._roll.changing() as current:
+            if current.generation == trust.generation:
+                self._log.info("replacing the gossip key, which retired machines know")
+                wall_s = self._agreed_time.estimate_s()
+                await self._roll.publish(stages.with_new(current, wall_s, self._env.token_bytes, gossip=True))
+
+    def _would_cut_off_a_member(self) -> bool:
+        """A Consul agent cannot receive a new key. An absent machine fetches it when it returns."""
+        now = self._agreed_time.certain_s()
+        return any(each.role == CONSUL and each.ends > now for each in self._rows.machines())

@@ -1,0 +1,56 @@
+"""Steps and observations for the tests of machines that come and go."""
+
+import asyncio
+import ssl
+
+from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.record import Record
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.structs.enrollment import UNDECIDED, Grant
+from tests.sim.enrollment_support import ROUTES, connect, is_cut
+
+
+class Disk(Record):
+    """What a copy of a machine's data directory is worth."""
+
+    key: str
+    grant: Grant
+
+
+def disk_of(site, node):
+    return Disk(site.read(node, "enrollment.key"), stored_identity(site.files(node), DATA_DIR).grant)
+
+
+async def what_works(site, disk, server=None):
+    """Return which of a disk's credentials a server accepts."""
+    server, works = server or site.cluster.leader, set()
+    if (await site.said("GET /v1/acl/token/self", at=server, token=disk.grant.agent_token))[0] == 200:
+        works.add("token")
+    try:
+        streams = await connect(site, server, disk.grant.trust, disk.grant.certificate, disk.key)
+    except (ConsulError, ssl.SSLError, ConnectionError):
+        return works
+    if not await is_cut(streams):
+        works.add("certificate")
+    streams[1].transport.abort()
+    return works
+
+
+async def retire(site, name):
+    """Do what `cluster retire` does, and return the status and the text of the last response."""
+    for _ in range(30):
+        status, text = await site.said(f"POST {ROUTES}retirement", {"Subject": name})
+        if UNDECIDED not in text:
+            break
+        await asyncio.sleep(0.5)
+    return status, text
+
+
+async def machines(site):
+    """Return the enrolled machines by name."""
+    return {each["Name"]: each for each in (await site.ok(f"GET {ROUTES}machines"))["Machines"]}
+
+
+def retirements(site):
+    return [line for line in site.log if "machine retired" in line]

@@ -1,0 +1,113 @@
+"""Changes to a running enrolled cluster: a new admin.token, the promotion of a client, and extra HTTPS names."""
+
+import asyncio
+import json
+
+import pytest
+from cryptography import x509
+
+from pyconsul_agent.config.https_names import check_https_names
+from pyconsul_agent.errors import ConfigError
+from tests.sim.enrollment_support import rotate, secrets, simulate
+from tests.sim.fleet_support import disk_of, machines, what_works
+from tests.sim.takeover_support import QUIET, leading, restore
+
+
+def test_a_new_admin_token_outlasts_a_restart_and_a_restore_and_nothing_else_changes():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        client = await site.join(token := await site.token())
+        old, before, disk, archive = site.admin, secrets(site, server), disk_of(site, client), await site.snapshot()
+        await rotate(site, "admin")
+        assert (await site.said("GET /v1/acl/tokens", token=old))[0] == 403
+        await asyncio.sleep(1)
+        new = site.admin
+        assert new != old and secrets(site, server) == before
+        assert await what_works(site, disk) == {"token", "certificate"}
+        await site.join(token)
+        assert "AdminSalt" not in json.loads(site.read(server, "enrollment.json"))["Grant"]["Trust"]
+        assert json.loads(site.read(client, "enrollment.extras"))["Trust"] == {}
+        await server.stop()
+        server.start()
+        await leading(site, server)
+        await site.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(2)
+        assert site.admin == new
+        assert [(await site.said("GET /v1/acl/tokens", token=each))[0] for each in (old, new)] == [403, 200]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("terms", [{}, {"RetireAfter": 60}], ids=["ordinary", "ephemeral"])
+def test_a_server_token_promotes_a_client_in_place(terms):
+    async def scenario(site):
+        await site.found(**QUIET)
+        await site.join(await site.token("server"))
+        node = await site.join(await site.token(**terms))
+        kept, archive = [site.read(node, name) for name in ("enrollment.key", "node-id")], await site.snapshot()
+        await node.stop()
+        node.flags["server"], node.join_token = True, await site.token("server", TTL=1)
+        await asyncio.sleep(2)
+        assert "cannot promote this client to a server: the join token has expired" in await site.refusal(node)
+        node.join_token = await site.token("server", Uses=1)
+        node.start()
+        await site.serving(node)
+        await asyncio.sleep(20)
+        assert await site.voters() == ["n1", "n2", "n3"]
+        assert [site.read(node, name) for name in ("enrollment.key", "node-id")] == kept
+        assert site.read(node, "admin.token").strip() == site.admin
+        await site.ok("PUT /v1/snapshot", archive)
+        await node.stop()
+        node.join_token = None
+        node.start()
+        await site.serving(node)
+        listed = (await machines(site))["n3"]
+        assert listed["Role"] == "server" and "RetireAfter" not in listed
+
+    simulate(scenario)
+
+
+def test_a_promoted_server_stays_one_after_a_restore_from_before_its_promotion():
+    async def scenario(site):
+        first = await site.found(**QUIET)
+        node = await site.join(await site.token())
+        archive = await site.snapshot()
+        await node.stop()
+        node.flags["server"], node.join_token = True, await site.token("server")
+        node.start()
+        await site.serving(node)
+        await asyncio.sleep(20)
+        first.kill()
+        await asyncio.sleep(5)
+        await leading(site, restore(site, site.add(), archive))
+        await site.serving(node, within_s=90)
+        assert (await machines(site))["n2"]["Role"] == site.grant(node)["Role"] == "server"
+
+    simulate(scenario)
+
+
+def test_the_servers_choose_the_extra_names():
+    async def scenario(site):
+        server = await site.found(enrollment={"https_names": ["consul.service.consul", "192.0.2.7"]})
+        client = await site.join(await site.token(), enrollment={"https_names": ["bank.example"]})
+        for node, role in ((server, "server"), (client, "client")):
+            certificate = x509.load_pem_x509_certificate(site.grant(node)["Certificate"].encode())
+            names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            assert names.get_values_for_type(x509.DNSName) == [
+                f"{role}.dc1.consul",
+                "localhost",
+                "consul.service.consul",
+            ]
+            assert "192.0.2.7" in map(str, names.get_values_for_type(x509.IPAddress))
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["Server.DC1.consul", "*.dc1.consul", "n1.server.dc1.consul", "https.dc1.consul", "", "a b", "a:8501", "bü.de"],
+)
+def test_a_malformed_name_and_one_that_proves_a_role_are_refused(name):
+    check_https_names(["*.service.consul", "consul.service.dc1.consul", "::1"], "dc1", "consul.")
+    with pytest.raises(ConfigError, match="https_names"):
+        check_https_names([name], "dc1", "consul.")

@@ -1,0 +1,189 @@
+"""Ephemeral machines: they are retired automatically, and a living one is never lost."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.runtime.enrollment import renewal
+from pyconsul_agent.server.enrollment.presence import ARRIVAL_S
+from tests.sim.enrollment_support import ROUTES, YEAR_S, remove, simulate
+from tests.sim.fleet_support import disk_of, machines, retirements, what_works
+from tests.sim.takeover_support import QUIET, cut_off, leading, restore
+
+
+def test_a_machine_is_retired_after_its_time_and_returns_with_a_new_key_though_its_token_has_expired():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        node = await site.join(await site.token(RetireAfter=40, TTL=20))
+        disk, trust = disk_of(site, node), site.grant(server)["Trust"]
+        assert await what_works(site, disk) == {"token", "certificate"}
+        await node.leave()
+        await asyncio.sleep(30)
+        assert "n2" in await machines(site)
+        await asyncio.sleep(25)
+        assert set(await machines(site)) == set(server.statuses()) == {"n1"}
+        assert await what_works(site, disk) == set()
+        assert "has expired" in await site.refusal(site.add(node.join_token))
+        node.join_token = None
+        node.start()
+        await site.serving(node)
+        assert disk_of(site, node).key != disk.key
+        assert await what_works(site, disk) == set()
+        assert site.grant(server)["Trust"] == trust
+
+    simulate(scenario)
+
+
+def test_a_name_passes_to_a_machine_of_the_same_token_only_when_its_holder_is_gone():
+    async def scenario(site):
+        await site.found(**QUIET)
+        token = await site.token(RetireAfter=3600, Uses=1)
+        old = await site.join(token, name="web")
+        disk = disk_of(site, old)
+        assert "taken by a running machine" in await site.refusal(site.add(token, name="web"))
+        old.kill(power_loss=True)
+        assert "the name web is taken" in await site.refusal(site.add(await site.token(RetireAfter=60), name="web"))
+        new = site.add(token, name="web")
+        new.start()
+        await site.serving(new, within_s=25)
+        assert await what_works(site, disk) == set()
+        old.start()
+        await site.cluster.until("the old one stops", lambda: not old.process.running, 60)
+        await site.serving(new)
+        assert len(retirements(site)) == 1
+
+    simulate(scenario)
+
+
+def test_of_two_machines_that_start_together_under_one_name_the_first_keeps_it():
+    async def scenario(site):
+        await site.found(**QUIET)
+        token = await site.token(RetireAfter=1)
+        twins = [site.add(token, name="web") for _ in range(2)]
+        for node in twins:
+            node.start()
+        await asyncio.sleep(ARRIVAL_S + 10)
+        assert sorted(node.process.running for node in twins) == [False, True]
+        assert retirements(site) == []
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_no_wrong_clock_partition_or_outage_of_the_servers_retires_a_living_machine():
+    async def scenario(site):
+        *servers, _ = await site.whole(**QUIET)
+        node = await site.join(await site.token(RetireAfter=20))
+        for wrong, jump_s in ((site.cluster.leader, YEAR_S), (node, -YEAR_S)):
+            wrong.host.wall_offset_s += jump_s
+            await asyncio.sleep(30)
+            wrong.host.wall_offset_s -= jump_s
+        await site.serving(node)
+        first = site.cluster.leader
+        cut_off(site, first)
+        await asyncio.sleep(60)
+        site.world.network.heal()
+        await asyncio.sleep(1)
+        for other in servers:
+            if other is not first:
+                await other.stop()
+                other.start()
+        await site.serving(node)
+        for server in servers:
+            server.kill()
+        await asyncio.sleep(60)
+        for server in servers:
+            server.start()
+        await site.serving(node)
+        await asyncio.sleep(ARRIVAL_S + 10)
+        assert retirements(site) == []
+
+    simulate(scenario)
+
+
+def test_a_machine_that_was_cut_off_for_too_long_enrolls_again_without_a_restart():
+    async def scenario(site):
+        await site.found(**QUIET)
+        node = await site.join(await site.token(RetireAfter=10))
+        cut_off(site, node)
+        await site.cluster.until("it is retired", lambda: retirements(site), 40)
+        site.world.network.heal()
+        await site.serving(node, within_s=90)
+
+    simulate(scenario)
+
+
+def test_a_snapshot_restore_keeps_the_token_and_the_living_machines_and_revives_no_retired_key():
+    async def scenario(site):
+        await site.found(**QUIET)
+        before_token = await site.snapshot()
+        token = await site.token(RetireAfter=20)
+        old = await site.join(token, name="web")
+        other = await site.join(token)
+        with_old, disks = await site.snapshot(), [disk_of(site, old), disk_of(site, other)]
+        await old.leave()
+        await other.leave()
+        new = await site.join(token, name="web")
+        await site.cluster.until("both are retired", lambda: len(retirements(site)) == 2, 40)
+        await site.ok(f"POST {ROUTES}rotation", {"Subject": "admin"})
+        await asyncio.sleep(1)
+        for archive in (with_old, before_token):
+            await site.ok("PUT /v1/snapshot", archive)
+            await asyncio.sleep(2)
+            assert set(await machines(site)) == {"n1", "web"}
+            assert [await what_works(site, disk) for disk in disks] == [set(), set()]
+            await site.serving(new)
+        await site.join(token)
+        assert new.exit_codes == []
+
+    simulate(scenario)
+
+
+def test_after_a_restore_anew_a_living_machine_takes_its_name_from_the_one_in_the_archive():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        token = await site.token(RetireAfter=3600)
+        old = await site.join(token, name="web")
+        archive = await site.snapshot()
+        await old.leave()
+        new = await site.join(token, name="web", retry_join=[server.ip, "10.0.0.4"])
+        server.kill()
+        await leading(site, restore(site, site.add(), archive))
+        await site.serving(new, within_s=120)
+        assert (await machines(site))["web"]["RetireAfter"] == 3600
+
+    simulate(scenario)
+
+
+def test_a_removed_machine_does_not_enroll_again_and_a_restore_does_not_bring_its_token_back():
+    async def scenario(site):
+        await site.found(**QUIET)
+        token = await site.token(RetireAfter=60)
+        node = await site.join(token)
+        archive = await site.snapshot()
+        await remove(site, "n2")
+        await site.settled()
+        assert node.exit_codes == [REMOVED]
+        await site.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(2)
+        assert "was revoked" in await site.refusal(site.add(token))
+
+    simulate(scenario)
+
+
+def test_what_a_server_of_0_3_0_could_not_honor_is_refused(monkeypatch):
+    monkeypatch.setattr(renewal, "PROOF_TAG", "other")
+
+    async def scenario(site):
+        await site.found(**QUIET)
+        await asyncio.sleep(2)
+        for route, body in (
+            ("tokens", {"Subject": "client", "TTL": 60, "RetireAfter": 60}),
+            ("rotation", {"Subject": "admin"}),
+        ):
+            assert "later than 0.3.0 on all servers: upgrade n1" in (await site.said(f"POST {ROUTES}{route}", body))[1]
+        body = {"Subject": "server", "TTL": 60, "RetireAfter": 60}
+        assert "for clients only" in (await site.said(f"POST {ROUTES}tokens", body))[1]
+
+    simulate(scenario)

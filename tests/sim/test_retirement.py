@@ -1,0 +1,164 @@
+"""`cluster retire`: what it ends, what it leaves alone, and that its records stay bounded."""
+
+import asyncio
+import json
+
+import pytest
+
+from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.server.enrollment import retirement, stages
+from tests.sim.enrollment_support import ROUTES, remove, secrets, simulate
+from tests.sim.fleet_support import disk_of, machines, retire, what_works
+from tests.sim.takeover_support import QUIET, leading, restore
+
+
+def test_a_retired_client_loses_its_key_and_name_and_nothing_else_changes():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        token = await site.token()
+        old = await site.join(token)
+        disk, before, admin = disk_of(site, old), secrets(site, server), site.admin
+        assert await what_works(site, disk) == {"token", "certificate"}
+        status, text = await retire(site, "n2")
+        assert status == 500 and "n2 is alive" in text
+        old.kill()
+        assert "run `cluster retire n2`" in await site.refusal(site.add(token, name="n2"))
+        assert json.loads((await retire(site, "N2"))[1]) == {"Name": "n2", "Role": "client"}
+        await asyncio.sleep(1)
+        assert await what_works(site, disk) == set()
+        assert json.loads((await retire(site, "n2"))[1]) == {"Name": "n2", "Role": ""}
+        assert "no machine of that name" in (await retire(site, "n9"))[1]
+        await asyncio.sleep(10)
+        assert set(server.statuses()) == {"n1"}
+        assert [each["Node"] for each in await site.ok("GET /v1/catalog/nodes")] == ["n1"]
+        new = await site.join(token, name="n2")
+        old.start()
+        await site.cluster.until("the old disk stops", lambda: not old.process.running, 30)
+        assert old.exit_codes[-1] == REMOVED
+        await site.serving(new)
+        assert (secrets(site, server), site.admin) == (before, admin)
+
+    simulate(scenario)
+
+
+def test_a_retired_server_leaves_raft_and_the_ca_admin_token_and_join_tokens_stay():
+    async def scenario(site):
+        first, _, gone, _ = await site.whole(**QUIET)
+        token, before, admin = await site.token("server"), secrets(site, first), site.admin
+        disk = disk_of(site, gone)
+        gone.kill(power_loss=True)
+        assert (await retire(site, "n3"))[0] == 200
+        await asyncio.sleep(1)
+        assert await site.voters() == ["n1", "n2"]
+        assert await what_works(site, disk) == set()
+        await site.join(token, name="n3")
+        await asyncio.sleep(20)
+        assert await site.voters() == ["n1", "n2", "n3"]
+        assert (secrets(site, first), site.admin) == (before, admin)
+
+    simulate(scenario)
+
+
+def test_a_retirement_gives_no_use_back_to_a_limited_token():
+    async def scenario(site):
+        await site.found(**QUIET)
+        token = await site.token(Uses=1)
+        await (await site.join(token)).leave()
+        assert (await retire(site, "n2"))[0] == 200
+        assert "is used up" in await site.refusal(site.add(token))
+
+    simulate(scenario)
+
+
+def test_the_list_keeps_the_last_contact_of_an_absent_machine_across_a_restart():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        client = await site.join(await site.token())
+        alive = (await machines(site))["n2"]
+        await client.leave()
+        left = site.now
+        await asyncio.sleep(retirement.NOTED_AFTER_S + 10)
+        await server.stop()
+        server.start()
+        await leading(site, server)
+        absent = (await machines(site))["n2"]
+        assert not absent["Alive"] and left - 10 <= absent["LastContact"] <= left
+        assert (absent["Release"], absent["JoinToken"]) == (alive["Release"], alive["JoinToken"])
+
+    simulate(scenario)
+
+
+def test_the_plan_of_a_removal_names_its_effects_and_changes_nothing():
+    async def scenario(site):
+        await site.found(**QUIET)
+        await site.join(await site.token())
+        await site.token()
+        before = await site.ok(f"GET {ROUTES}machines")
+        plan = await site.ok(f"POST {ROUTES}removal-plan", {"Subject": "n2"})
+        assert (plan["Role"], plan["Alive"]) == ("client", True)
+        assert (await site.ok(f"GET {ROUTES}machines"))["Generation"] == before["Generation"]
+        client = site.cluster.nodes["n2"]
+        assert "no quorum" in (await site.said(f"POST {ROUTES}removal-plan", {"Subject": "n1"}, at=client))[1]
+        assert (await remove(site, "n2"))["RevokedTokens"] == plan["RevokedTokens"] != []
+
+    simulate(scenario)
+
+
+def test_the_gossip_key_is_replaced_later_and_only_once(monkeypatch):
+    monkeypatch.setattr(retirement, "GOSSIP_KEY_KEPT_S", 30)
+
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        staying, gone = [await site.join(await site.token()) for _ in range(2)]
+        before = secrets(site, server)
+        await gone.leave()
+        await retire(site, "n3")
+        await asyncio.sleep(25)
+        assert secrets(site, server) == before
+        await asyncio.sleep(25)
+        after = secrets(site, server)
+        assert after["ca"] == before["ca"] and not set(after["gossip"]) & set(before["gossip"])
+        await asyncio.sleep(50)
+        assert secrets(site, staying) == secrets(site, server) == after
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("restored", ["snapshot", "anew"])
+def test_dropping_old_records_changes_no_secret_and_lets_no_removed_key_back(monkeypatch, restored):
+    monkeypatch.setattr(stages, "REMOVED_MAX", 2)
+
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        admin, backup_key, authority = site.admin, site.read(server, "backup.key"), secrets(site, server)["ca"]
+        gone = [await site.join(await site.token()) for _ in range(3)]
+        archive, disk = await site.snapshot(), disk_of(site, gone[0])
+        for node in gone:
+            node.kill()
+            await remove(site, node.name)
+            await site.settled()
+        await asyncio.sleep(10)
+        assert len(site.grant(server)["Trust"]["Removed"]) == 1
+        assert (site.admin, site.read(server, "backup.key")) == (admin, backup_key)
+        assert secrets(site, server)["ca"] == authority
+        assert await what_works(site, disk) == set()
+        if restored == "anew":
+            archive = await site.snapshot()
+        late = await site.join(await site.token())
+        if restored == "anew":
+            server.kill()
+            server = restore(site, site.add(), archive)
+            await leading(site, server)
+            gone[0].flags["retry_join"] = [server.ip]
+            late.flags["retry_join"] = [server.ip]
+            await late.stop()
+            late.start()
+        else:
+            await site.ok("PUT /v1/snapshot", archive)
+        await site.serving(late, within_s=90)
+        gone[0].start()
+        await site.cluster.until("the removed machine stops", lambda: not gone[0].process.running, 90)
+        assert gone[0].exit_codes[-1] == REMOVED
+        assert not {"n2", "n3", "n4"} & set(await machines(site))
+
+    simulate(scenario)
