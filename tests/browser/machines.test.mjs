@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { mkdtempSync, readFileSync } from "node:fs";
 import { accessible, browse, enrolled, PHONE } from "./browser.mjs";
 
 const { PYTHON = "", ENROLLED_DATA = "" } = process.env;
@@ -19,14 +19,14 @@ browse("the address of `pyconsul ui` logs in once, and the machines' page adds a
   assert.equal(page.url(), `${enrolled}/ui/dc1/machines`);
   const kept = await page.evaluate(() => sessionStorage.getItem("consul:token"));
   assert.notEqual(kept, readFileSync(`${ENROLLED_DATA}/admin.token`, "utf8").trim());
-  await page.getByRole("row", { name: /^founder server alive pyconsul \S+ ends in [67] d/ }).waitFor();
-  await page.getByRole("row", { name: /^joiner client alive pyconsul \S+ ends in [67] d/ }).waitFor();
+  await page.getByRole("row", { name: /^founder server alive pyconsul \S+ renews automatically/ }).waitFor();
+  await page.getByRole("row", { name: /^joiner client alive pyconsul \S+ renews automatically/ }).waitFor();
   await accessible(page);
 
   await page.route("**/v1/internal/ui/certificates*", (route) => route.fulfill({ json: { founder: 1 } }));
   await page.reload();
-  await page.getByRole("row", { name: /^founder .* expired$/ }).waitFor();
-  await page.getByRole("row", { name: /^joiner client alive .* unknown$/ }).waitFor();
+  await page.getByRole("row", { name: /^founder .* expired Remove/ }).waitFor();
+  await page.getByRole("row", { name: /^joiner client alive .* unknown Remove/ }).waitFor();
 
   assert.doesNotMatch(pyconsul("cluster", "token", "-list"), /server/);
   await page.getByRole("button", { name: "Add a server" }).click();
@@ -47,3 +47,45 @@ browse("the address of `pyconsul ui` logs in once, and the machines' page adds a
   await page.getByRole("heading", { name: "Your token may not see this" }).waitFor();
   assert.equal(await page.getByRole("button", { name: /^Add a/ }).count(), 0);
 });
+
+browse(
+  "the machines' page retires an absent machine, plans a removal, makes an ephemeral token and rotates",
+  async (page) => {
+    const dialog = page.getByRole("dialog");
+    const admin = readFileSync(`${ENROLLED_DATA}/admin.token`, "utf8");
+    const files = mkdtempSync(`${ENROLLED_DATA}-files-`);
+    for (const name of ["gone", "stolen"]) pyconsul("cluster", "credentials", name, `-out=${files}/${name}`);
+    await page.goto(pyconsul("ui"));
+    await page.getByRole("link", { name: "Machines" }).click();
+    await page.getByRole("row", { name: /^gone consul absent/ }).waitFor();
+    assert.equal(await page.getByRole("button", { name: "Retire joiner" }).count(), 0);
+
+    await page.getByRole("button", { name: "Retire gone" }).click();
+    await dialog.getByRole("button", { name: "Retire" }).click();
+    await page.getByRole("row", { name: /^gone/ }).waitFor({ state: "detached" });
+    assert.doesNotMatch(pyconsul("cluster", "machines"), /gone/);
+
+    await page.getByRole("button", { name: "Remove joiner" }).click();
+    await dialog.getByText("These need new credentials: stolen.").waitFor();
+    await accessible(page);
+    await dialog.getByRole("button", { name: "Cancel" }).click();
+
+    await page.getByRole("button", { name: "Add an ephemeral group" }).click();
+    await dialog.getByLabel("Retire a machine after").selectOption("10 minutes");
+    await dialog.getByRole("button", { name: "Create the token" }).click();
+    await dialog.getByText("-join-token PYC1-client-").waitFor();
+    assert.match(pyconsul("cluster", "token", "-list"), /client \(ephemeral, 10m\)/);
+    await dialog.getByRole("button", { name: "Close" }).click();
+
+    await page.getByRole("button", { name: "Rotate admin.token" }).click();
+    await dialog.getByRole("button", { name: "Rotate" }).click();
+    await page.getByText("Replaced admin.token").waitFor();
+
+    await page.getByRole("button", { name: "Remove stolen" }).click();
+    await dialog.getByRole("textbox").fill("stolen");
+    await dialog.getByRole("button", { name: "Remove" }).click();
+    await page.getByText("A rotation is under way").waitFor();
+    await page.getByRole("row", { name: /^stolen/ }).waitFor({ state: "detached" });
+    assert.notEqual(readFileSync(`${ENROLLED_DATA}/admin.token`, "utf8"), admin);
+  },
+);

@@ -176,11 +176,12 @@ export function certificateView(metrics) {
   // An enrolled agent's certificate lasts days; a finding tells when its renewal is overdue.
   const isUrgent = !left || (left < EXPIRY_WARNED_S && !settings.isEnrolled);
   const urgency = left ? "word warning" : "word critical";
+  const remaining = settings.isEnrolled ? "Valid, and renews automatically" : `Expires in ${duration(left)}`;
   return h(
     "section",
     { "aria-labelledby": "certificate", key: "certificate" },
     h("h2", { id: "certificate" }, "Certificate of this agent"),
-    h("p", { class: isUrgent ? urgency : "calm" }, left ? `Expires in ${duration(left)}` : "Expired"),
+    h("p", { class: isUrgent ? urgency : "calm" }, left ? remaining : "Expired"),
   );
 }
 

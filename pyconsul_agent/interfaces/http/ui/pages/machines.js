@@ -1,23 +1,38 @@
-/** The enrolled machines with their releases and certificates, and the command that adds one. */
+/** The enrolled machines, including absent ones, with the actions that add, retire and remove them. */
 
-import { ask } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { MEMBERS, releaseOf, STATES } from "../model/members.js";
 import { may } from "../model/rights.js";
-import { domainOf, SELF } from "../model/self.js";
-import { duration } from "../model/words.js";
-import { copyable } from "../parts/copy.js";
-import { confirmed } from "../parts/dialog.js";
+import { SELF } from "../model/self.js";
+import { duration, moment } from "../model/words.js";
+import { add, addGroup, ENROLLMENT, joinFlags, remove, retire, rotate, SECRETS } from "../parts/machine-actions.js";
 import { pageHead } from "../parts/page-head.js";
 import { whenThere } from "../parts/states.js";
 
-/** @typedef {import("../model/types.js").Member} Member */
+/**
+ * @typedef {import("../model/types.js").Member} Member
+ * @typedef {object} Machine
+ * @property {string} Name
+ * @property {string} Role
+ * @property {boolean} Alive
+ * @property {boolean} Current
+ * @property {number} [Ends] of the files of `cluster credentials`, in Unix seconds
+ * @property {string} [Release]
+ * @property {number} [LastContact] in Unix seconds
+ * @property {number} [RetireAfter] of an ephemeral machine, in seconds
+ */
 
-const ENROLLMENT = "/v1/operator/enrollment/";
 const OFTEN = { every: 5000 };
-const COLUMNS = ["Machine", "Role", "Gossip", "Release", "Certificate"];
+const COLUMNS = ["Machine", "Role", "Status", "Release", "Certificate", "Actions"];
 const UNKNOWN = "unknown";
+/** @type {Record<string, string>} */
+const STAGES = {
+  shut: "shutting the machine out",
+  spread: "handing out the new secrets",
+  switch: "switching to the new secrets",
+  drop: "dropping the old secrets",
+};
 
 /** @type {import("../core/page.js").PageMaker} */
 export function machinesPage(page) {
@@ -32,15 +47,20 @@ export function machinesPage(page) {
     const named = new Map(all.map((member) => [member.Name, member]));
     const ends = new Map(Object.entries((!certificates.error && certificates.data) || {}));
     const servers = all.filter((member) => member.Status === 1 && member.Tags.role === "consul");
-    const button = (/** @type {string} */ role) =>
-      h("button", { type: "button", onclick: () => add(role, joinFlags(servers, agent.data)) }, `Add a ${role}`);
+    const flags = () => joinFlags(servers, agent.data);
+    const row = (/** @type {Machine} */ each) => machineRow(each, named.get(each.Name), ends.get(each.Name));
     return [
       pageHead({
         title: "Machines",
-        about: "Certificates renew by themselves. That of a machine which does not answer is unknown.",
-        actions: may("acl") && servers.length > 0 && ["server", "client"].map(button),
+        about: "Every enrolled machine, including absent ones. Retire one that is gone; remove one that was stolen.",
+        actions: may("acl") &&
+          servers.length > 0 && [
+            button("Add a server", () => add("server", flags())),
+            button("Add a client", () => add("client", flags())),
+            button("Add an ephemeral group", () => addGroup(flags())),
+          ],
       }),
-      whenThere(enrolled, () =>
+      whenThere(enrolled, () => [
         h(
           "table",
           { class: "plain-table machines", key: "machines" },
@@ -53,60 +73,84 @@ export function machinesPage(page) {
               COLUMNS.map((name) => h("th", { scope: "col" }, name)),
             ),
           ),
-          h(
-            "tbody",
-            null,
-            enrolled.data.Machines.map((/** @type {{ Name: string, Role: string }} */ { Name, Role }) =>
-              machineRow(Name, Role, named.get(Name), ends.get(Name)),
-            ),
-          ),
+          h("tbody", null, enrolled.data.Machines.map(row)),
         ),
-      ),
+        secretsView(enrolled.data.Stage, enrolled.data.Machines),
+      ]),
     ];
   };
 }
 
-/** @param {string} name @param {string} role @param {Member} [member] @param {number} [ends] in Unix seconds */
-function machineRow(name, role, member, ends) {
-  const state = STATES[member?.Status ?? 0] ?? UNKNOWN;
-  const left = (ends ?? 0) - Date.now() / 1000;
-  const end = left > 0 ? `ends in ${duration(left)}` : h("span", { class: "word critical" }, "expired");
+/** @param {string} text @param {() => unknown} onclick @param {object} [more] */
+function button(text, onclick, more = {}) {
+  return h("button", { type: "button", onclick, ...more }, text);
+}
+
+/** @param {Machine} machine @param {Member} [member] @param {number} [ends] of its certificate, in Unix seconds */
+function machineRow(machine, member, ends) {
+  const { Name, Role, Release, RetireAfter } = machine;
+  const lastRelease = Release ? `pyconsul ${Release}` : UNKNOWN;
   return h(
     "tr",
-    { key: name },
-    h("th", { scope: "row" }, member ? h("a", { href: to("nodes", name, "health-checks") }, name) : name),
-    h("td", null, role),
-    h("td", null, state === "failed" ? h("span", { class: "word critical" }, state) : state),
-    h("td", null, member ? releaseOf(member) : UNKNOWN),
-    h("td", { title: ends ? new Date(ends * 1000).toLocaleString() : null }, ends ? end : UNKNOWN),
+    { key: Name },
+    h("th", { scope: "row" }, member ? h("a", { href: to("nodes", Name, "health-checks") }, Name) : Name),
+    h("td", null, Role, RetireAfter ? note(`ephemeral, retired after ${duration(RetireAfter)}`) : null),
+    h("td", null, statusView(machine, member)),
+    h("td", null, member ? releaseOf(member) : lastRelease),
+    certificateCell(machine, ends),
+    h(
+      "td",
+      null,
+      h(
+        "div",
+        { class: "actions" },
+        !machine.Alive && button("Retire", () => retire(Name), { "aria-label": `Retire ${Name}` }),
+        button("Remove", () => remove(Name), { "aria-label": `Remove ${Name}` }),
+      ),
+    ),
   );
 }
 
-/** What a new machine must be told to find the cluster. @param {Member[]} servers @param {any} self */
-function joinFlags(servers, self) {
-  const { dc, port } = servers[0].Tags;
-  const hosts = servers.map(({ Addr, Port }) =>
-    Port === 8301 ? Addr : `${Addr.includes(":") ? `[${Addr}]` : Addr}:${Port}`,
-  );
+/** @param {string} text */
+function note(text) {
+  return h("small", { class: "soft" }, ` ${text}`);
+}
+
+/** @param {Machine} machine @param {Member} [member] */
+function statusView({ Alive, Role, LastContact }, member) {
+  if (Alive) return "alive";
+  if (Role === "https") return "not an agent";
+  const state = member && member.Status !== 1 ? STATES[member.Status] : "absent";
   return [
-    ...hosts.sort().map((host) => `-retry-join ${host}`),
-    port !== "8300" && `-server-port ${port}`,
-    dc !== "dc1" && `-datacenter ${dc}`,
-    domainOf(self) !== "consul" && `-domain ${domainOf(self)}`,
-  ]
-    .filter(Boolean)
-    .join(" ");
+    state === "failed" ? h("span", { class: "word critical" }, state) : state,
+    LastContact ? note(`last contact ${moment(LastContact * 1000)}`) : null,
+  ];
 }
 
-/** Makes a join token for one machine, and shows it once. @param {string} role @param {string} flags */
-async function add(role, flags) {
-  const { data } = await ask(`${ENROLLMENT}tokens`, { method: "POST", body: { Subject: role, TTL: 3600, Uses: 1 } });
-  await confirmed({
-    title: `Add a ${role}`,
-    text: [
-      h("p", null, "Run this on the new machine within an hour. The token admits one machine, and is not shown again."),
-      h("p", null, copyable(`sudo pyconsul install ${flags} -join-token ${data.Token}`, "the command")),
-    ],
-    action: "",
-  });
+/** An agent renews its certificate, so its date is only a detail. @param {Machine} machine @param {number} [reported] */
+function certificateCell(machine, reported) {
+  const ends = machine.Ends ?? reported;
+  if (!ends) return h("td", null, UNKNOWN);
+  const date = new Date(ends * 1000);
+  const title = `Valid until ${date.toLocaleString()}`;
+  if (date.getTime() <= Date.now()) return h("td", { title }, h("span", { class: "word critical" }, "expired"));
+  return h("td", { title }, machine.Ends ? `valid until ${date.toLocaleDateString()}` : "renews automatically");
+}
+
+/** @param {string} stage of the rotation that is under way @param {Machine[]} machines */
+function secretsView(stage, machines) {
+  const late = machines.filter((each) => each.Alive && !each.Current && !each.Ends).length;
+  const holders = machines.filter((each) => each.Ends && each.Current);
+  const progress = `A rotation is under way: ${STAGES[stage] ?? stage}. Machines still to follow: ${late}.`;
+  return h(
+    "section",
+    { class: "secrets", "aria-labelledby": "secrets", key: "secrets" },
+    h("h2", { id: "secrets" }, "Secrets"),
+    h("p", { class: "calm", "aria-live": "polite" }, stage ? progress : "No rotation is under way."),
+    h(
+      "div",
+      { class: "actions" },
+      SECRETS.map((secret) => button(`Rotate ${secret.name}`, () => rotate(secret, holders), { disabled: !!stage })),
+    ),
+  );
 }
