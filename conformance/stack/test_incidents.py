@@ -14,7 +14,7 @@ UUID = r"[0-9a-f-]{36}"
 
 
 def enrolled_names(printed):
-    return sorted(re.findall(r"^Enrollment: agent of (\S+)$", printed, re.MULTILINE))
+    return sorted(re.findall(r"^(\S+) +(?:server|client) +(?:alive|absent) ", printed, re.MULTILINE))
 
 
 def until_stopped_as_removed(machine):
@@ -51,7 +51,7 @@ def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobo
         assert "stay members: 1" in page.run("-revoke", server, {"PYC1-...": leaked})
         with pytest.raises(ValueError, match="was revoked"):
             enrolled.join(enrolled.lan.add("late", "10.0.0.13"), leaked)
-        assert enrolled_names(page.run("token list", server)) == ["c1", "early", "s1", "s2", "s3"]
+        assert enrolled_names(page.run("cluster machines", server)) == ["c1", "early", "s1", "s2", "s3"]
 
 
 def test_a_stolen_client_and_a_stolen_server_are_shut_out_and_their_secrets_are_void(enrolled):

@@ -81,13 +81,13 @@ def test_the_leader_is_replaced_while_writes_go_on_and_a_client_that_names_only_
         page.run("install -retry-join", new, {"PYC1-server-...": page.run("cluster token", staying).strip()})
         page.run("list-peers", staying)
         page.run("transfer-leader", staying)
-        assert "  web\n" in page.run("cluster remove", staying), "it lists the operator's token"
         page.run("install -remove", old)
+        assert "Retired s1" in page.run("cluster retire", staying)
     enrolled.servers = [*enrolled.servers[1:], new]
     enrolled.until_well()
     assert len(failures(answers)) <= 1, "only the write that is on its way through the removed server"
     assert members(enrolled) == {"s2", "s3", "s4", "c1"}
-    assert enrolled.admin != admin
+    assert enrolled.admin == admin
     enrolled.client.run("systemctl restart pyconsul")
     wait_for(lambda: enrolled.client.call("PUT /v1/kv/web/after", b"1", token=token).status == 200, "c1 is back")
     enrolled.until_well()
