@@ -37,7 +37,7 @@ async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes =
     target = pipeline.locate(raw_target, method)
     if isinstance(target, Response):
         return _answer(target)
-    limit = body_limit(target, method, len(body))
+    limit = body_limit(target, method)
     if target.route is not None and len(body) > limit:
         refusal = pipeline.refuse(target, method, REMOTE)
         setting = target.route.body_setting
