@@ -43,7 +43,8 @@ COPY docker/check-container /bin/check-cmd
 COPY docker/probe /opt/pyconsul/fallback/curl
 COPY docker/probe /opt/pyconsul/fallback/wget
 COPY docker/config/ /config/
-ENV PATH=/opt/pyconsul/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/pyconsul/fallback \
+ENV PYCONSUL_PRELOAD=0 \
+    PATH=/opt/pyconsul/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/pyconsul/fallback \
     PYTHONUNBUFFERED=1 SHELL=/bin/bash PYCONSUL_ADDRESS_FILE=/dev/shm/pyconsul-http
 EXPOSE 53 53/udp 8300 8301 8301/udp 8302 8302/udp 8400 8500
 # An agent that registers containers is not to register agents.

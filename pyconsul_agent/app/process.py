@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import sys
 import tempfile
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_agent.app import preload
 from pyconsul_agent.app.backup_s3 import check_ca_file
 from pyconsul_agent.app.compose import CLEAN_STOP, REMOVED, START_AGAIN, Agent
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
@@ -26,7 +26,7 @@ from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, Removed, one_line
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from pyconsul_agent.telemetry.sinks import StreamSink
@@ -38,10 +38,6 @@ LEAVE_TIMEOUT_S = 15.0
 NS = 1_000_000_000
 OLDEST_NS = 1_767_225_600 * NS
 """2026-01-01: this program is younger."""
-ESSENTIAL_AFTER_S = 1.0
-ESSENTIAL = ("config.keys", "telemetry.prometheus")
-ESSENTIAL_TO_SERVERS = ("fsm", "state", "structs", "wire.config_entry", "wire.go.hashstructure")
-"""Modules and packages that a start can do without, but not a reload, a command of the log, or a snapshot."""
 
 INTERRUPT, TERMINATED, HANGUP = "interrupt", "terminated", "hangup"
 
@@ -148,7 +144,8 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if await _start(agent, signals, logs):
             tasks = TaskOwner(log)
             opened.callback(tasks.start_task(Heap().keep(agent.restored), "heap").cancel)
-            opened.callback(tasks.start_task(_import_essentials(options, log), "imports").cancel)
+            if env.environ.get(preload.VARIABLE) != "0":
+                opened.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
             opened.enter_context(pid_file(options.pid_file, log))
             if options.enrolled is not None:
                 from pyconsul_agent.app.network import remember_address
@@ -176,23 +173,6 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             log.event("exit_code", code=code)
         opened.close()
     return code
-
-
-async def _import_essentials(options: Options, log: Any) -> None:
-    """One module in a turn, soon after the start: later the files on disk may be those of another version."""
-    await sleep(ESSENTIAL_AFTER_S)
-    from pkgutil import iter_modules
-
-    names = [f"pyconsul_agent.{name}" for name in ESSENTIAL + (ESSENTIAL_TO_SERVERS if options.server else ())]
-    while names:
-        name = names.pop()
-        try:
-            folders = getattr(importlib.import_module(name), "__path__", [])
-        except Exception as error:  # the edge of a task
-            log.error("Failed to import a part of this program: restart the agent", module=name, error=str(error))
-        else:
-            names += [found.name for found in iter_modules(folders, f"{name}.")]
-        await sleep(0)
 
 
 async def _stop(agent: Agent, logs: LogStream) -> None:

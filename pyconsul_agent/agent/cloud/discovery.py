@@ -6,9 +6,9 @@ import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from importlib.util import find_spec
 
 from pyconsul_agent.agent.cloud.settings import CHOICES, Settings, choice, settings_of
+from pyconsul_agent.env import package_files
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
@@ -58,12 +58,10 @@ class Discovery:
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
     """The provider `aws`, which is the program `env.aws_lookup`. Secrets reach it by its standard input."""
-    program = find_spec("pyconsul_agent.env.aws_lookup")
-    assert program is not None and program.origin is not None
     asked = json.dumps({**settings, **{key: choice(settings, key) for key in CHOICES}}).encode()
     try:
         result = await process.run(
-            [sys.executable, "-P", program.origin],
+            package_files.command(package_files.AWS_LOOKUP),
             timeout_s=LOOKUP_S, output_bytes_max=OUTPUT_BYTES_MAX, environment=dict(environ), stdin=asked,
         )  # fmt: skip
     except OSError as error:

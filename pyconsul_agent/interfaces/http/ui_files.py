@@ -138,9 +138,9 @@ def _resolved(folder: str) -> Path:
 
 
 def _source(name: str) -> str:
-    from importlib.resources import files
+    from pyconsul_agent.env import package_files
 
-    return files("pyconsul_agent.interfaces.http").joinpath("ui", *name.split("/")).read_text("utf-8")
+    return package_files.text(f"{package_files.UI}/{name}")
 
 
 def _type_of(name: str) -> str:

@@ -1,0 +1,98 @@
+"""Loads the rest of the program soon after the start, so that a running agent needs nothing from its package on disk.
+
+A start imports only what it needs. But `pip install` or a package manager may replace the files at any time, and a
+feature that is first used after that would find them missing, or get code of another release.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator
+
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env import package_files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+
+VARIABLE = "PYCONSUL_PRELOAD"
+"""With 0, features are loaded at their first use. That saves memory where the files never change."""
+DELAY_S = 1.0
+ROOT = "pyconsul_agent"
+NOT_IN_AGENTS = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
+NOT_IN_PLAIN_CLIENTS = (
+    "app.backups",
+    "app.earlier_cluster",
+    "app.enrollment",
+    "app.first_start",
+    "app.leader_polls",
+    "app.quorum_recovery",
+    "app.recovered_start",
+    "app.restore",
+    "app.restore_rejoin",
+    "app.survivor",
+    "fsm",
+    "raft",
+    "runtime.enrollment",
+    "runtime.raft",
+    "server",
+    "state",
+)
+"""An enrolled client loads these too: it shares code with servers, and can become one."""
+LIBRARIES = (
+    "_strptime",
+    "cProfile",
+    "cryptography.hazmat.backends.openssl",
+    "cryptography.hazmat.primitives.asymmetric.x25519",
+    "cryptography.hazmat.primitives.ciphers.aead",
+    "cryptography.hazmat.primitives.hpke",
+    "cryptography.hazmat.primitives.kdf.hkdf",
+    "ctypes",
+    "decimal",
+    "encodings.idna",
+    "html",
+    "mimetypes",
+    "pstats",
+    "re2",
+    "unicodedata",
+)
+"""Modules of others that our functions, or those of libraries, import at their first use."""
+
+
+async def preload(options: Options, log: Log) -> None:
+    """Load every module and file that this agent can use, one in each turn of the event loop."""
+    await sleep(DELAY_S)
+    try:
+        for name in package_files.needed_by_agents():
+            package_files.text(name)
+            await sleep(0)
+        for name in modules_of(options):
+            importlib.import_module(name)
+            await sleep(0)
+    except Exception as error:  # the edge of a task
+        log.error("Cannot load a part of this program: restart the agent", error=f"{type(error).__name__}: {error}")
+    else:
+        log.debug("The whole program is loaded")
+
+
+def modules_of(options: Options) -> Iterator[str]:
+    """Yield the names of the modules that an agent with these options can import."""
+    skipped = {*NOT_IN_AGENTS, *(name.removesuffix(".py").replace("/", ".") for name in package_files.PROGRAMS)}
+    if not options.server and options.enrolled is None:
+        skipped.update(NOT_IN_PLAIN_CLIENTS)
+    yield from _below(ROOT, skipped)
+    yield from LIBRARIES
+    if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
+        from importlib.util import find_spec
+
+        if find_spec("yaml") is not None:
+            yield "yaml"
+
+
+def _below(package: str, skipped: set[str]) -> Iterator[str]:
+    from pkgutil import iter_modules
+
+    for found in iter_modules(importlib.import_module(package).__path__, f"{package}."):
+        if found.name.removeprefix(f"{ROOT}.") not in skipped:
+            yield found.name
+            if found.ispkg:
+                yield from _below(found.name, skipped)

@@ -1,0 +1,118 @@
+"""A running agent needs nothing from its package on disk."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.addresses import own
+from tests.support.agents import Agent
+from tests.support.processes import ROOT
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.process
+
+LOADED = "The whole program is loaded"
+TRACED = """
+import sys
+def trace(event, arguments):
+    if event == "import":
+        print("imports", arguments[0], flush=True)
+sys.addaudithook(trace)
+from pyconsul_agent.__main__ import main
+sys.exit(main())
+"""
+"""The agent, with a line in its log for each module that it loads."""
+UNREACHED = """
+import ast, asyncio, sys, types
+from pathlib import Path
+import pyconsul_agent.app.process
+from pyconsul_agent.app import preload
+from pyconsul_agent.config.options import Options
+
+preload.DELAY_S = 0
+asyncio.run(preload.preload(Options(server=True), types.SimpleNamespace(debug=len)))
+for name, module in list(sys.modules.items()):
+    if name.startswith("pyconsul_agent.") and not name.endswith("loop_thread"):
+        nodes = ast.walk(ast.parse(Path(module.__file__).read_text()))
+        functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+        for node in (node for function in functions for node in ast.walk(function)):
+            if isinstance(node, ast.ImportFrom) and node.module not in sys.modules:
+                print(node.module)
+            elif isinstance(node, ast.Import):
+                print(*(each.name for each in node.names if each.name not in sys.modules))
+"""
+"""Prints what a function of a loaded module imports, and `preload` does not."""
+CHECKS = [
+    {"HTTP": "https://localhost:1/"},
+    {"TCP": "localhost:1"},
+    {"UDP": "localhost:1"},
+    {"GRPC": "localhost:1"},
+    {"H2PING": "localhost:1"},
+    {"Args": ["true"]},
+    {"Python": "os:getcwd"},
+]
+
+
+def test_every_import_in_a_function_is_loaded_in_advance():
+    done = subprocess.run([sys.executable, "-c", UNREACHED], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert set(done.stdout.split()) == {"uvloop", "yaml"}, "the first is loaded with the loop, the second for k8s only"
+
+
+def use_everything(agent, token):
+    """Use each kind of check, the mesh, the web interface, every route that reads, and a reload."""
+
+    headers = {"X-Consul-Token": token}
+
+    def status(method, path, body=None):
+        data = None if body is None else json.dumps(body).encode()
+        return agent.call(method, path, data, headers).status
+
+    checks = [{**check, "Interval": "1s", "CheckID": next(iter(check))} for check in CHECKS]
+    service = {"Name": "web", "Port": 80, "Checks": checks, "Connect": {"SidecarService": {}}}
+    assert status("PUT", "/v1/agent/service/register", service) == 200
+    assert status("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}) == 200
+    assert status("PUT", "/v1/kv/web", 1) == 200
+    paths = ("/ui/", "/ui/app.js", "/v1/agent/connect/ca/leaf/web", "/v1/agent/metrics?format=prometheus")
+    for path in (*paths, "/v1/health/service/web?cached&filter=Node.Node+matches+a"):
+        wait_for(lambda path=path: status("GET", path) == 200, path)
+    routes = set(re.findall(r"`GET (/v1/[^`]*)`", (ROOT / "docs/reference/http.md").read_text()))
+    assert len(routes) > 50
+    for route in sorted(routes):
+        if "monitor" not in route and "stream" not in route:
+            status("GET", re.sub(r"[…{<].*", "web", route))
+    assert status("PUT", "/v1/agent/reload") == 200
+    wait_for(
+        lambda: agent.call("GET", "/v1/agent/checks", None, headers).json()["Python"]["Status"] == "passing", "Python"
+    )
+
+
+@pytest.mark.parametrize("is_enrolled", [False, True], ids=["plain", "enrolled"])
+def test_agents_import_nothing_after_their_start_and_outlive_their_files(tmp_path, is_enrolled):
+    package = tmp_path / "installed"
+    shutil.copytree(ROOT / "pyconsul_agent", package / "pyconsul_agent")
+    settings = 'connect { enabled = true } telemetry { prometheus_retention_time = "1m" }'
+    flags, program = ("-ui", "-enable-script-checks", f"-hcl={settings}"), (sys.executable, "-c", TRACED)
+    role = ["-init"] if is_enrolled else ["-server", "-bootstrap"]
+    agents = [Agent(tmp_path, own("127.0.187.1"), "a", *flags, *role, program=program)]
+    if not is_enrolled:
+        agents.append(Agent(tmp_path, own("127.0.187.2"), "b", *flags, f"-retry-join={agents[0].ip}", program=program))
+    try:
+        for agent in agents:
+            agent.environ |= {"PYTHONPATH": str(package), "PYCONSUL_PRELOAD": "1"}
+            agent.start()
+        for agent in agents:
+            wait_for(lambda agent=agent: LOADED in agent.out, "the preload")
+            wait_for(lambda agent=agent: agent.call("GET", "/v1/status/leader").json(), "a leader")
+        shutil.rmtree(package)
+        token = wait_for((agents[0].data_dir / "admin.token").read_text, "the token").strip() if is_enrolled else ""
+        for agent in agents:
+            use_everything(agent, token)
+            assert re.findall(r"^imports (\S+)", agent.out.partition(LOADED)[2], re.MULTILINE) == []
+    finally:
+        for agent in agents:
+            agent.close()
