@@ -222,6 +222,7 @@ COMMANDS: dict[str, Entry] = {
     "troubleshoot": Entry("Tells why the agent is not in its cluster", "troubleshoot:TROUBLESHOOT"),
     "troubleshoot ports": Entry("Tells which TCP ports of a host are open", "ports:PORTS"),
     "ui": Entry("Prints an address that logs a browser in", "ui:UI"),
+    "upgrade": Entry("Moves this machine's service to another release", "upgrade:UPGRADE"),
     "validate": Entry("Validate config files/directories", "validate:VALIDATE"),
     "version": Entry("Prints the Consul version", "version:VERSION_COMMAND"),
     "watch": Entry("Waits for changes of a view of the cluster", "watch:WATCH"),

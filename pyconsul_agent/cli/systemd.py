@@ -1,18 +1,28 @@
-"""The agent's systemd unit: its text, and the calls of `systemctl` and `journalctl`."""
+"""The agent's systemd unit: its text, and the calls of `systemctl` and `journalctl`.
+
+This module needs only the standard library, so that `scripts/install` can use it from a bare checkout.
+"""
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
 
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.errors import one_line
-from pyconsul_agent.record import Record
 
 NAME = "pyconsul"
 """Of the unit, its user and its group."""
 UNIT = f"{NAME}.service"
+UNIT_FILE = Path("/etc/systemd/system", UNIT)
+BOOTED = Path("/run/systemd/system")
+"""There if systemd is the init system: sd_booted(3)."""
 MARK = "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
 LOG_LINES_MAX = 200
 COMPLAINTS = ("^==> (?!Starting|Consul agent|Log data|WARNING|Joining)", "fatal error|Error starting", "(?i)error|warn")
@@ -31,34 +41,97 @@ StartLimitIntervalSec=0
 Type=notify
 User=pyconsul
 Group=pyconsul
-StateDirectory=pyconsul
+{group}StateDirectory=pyconsul
 StateDirectoryMode=0750
-ExecStart={command}
-ExecReload=/bin/kill -HUP $MAINPID
+{pinned}ExecStart={command}
+ExecReload=/bin/sh -c "kill -HUP $$MAINPID"
+# At this signal the agent stops without leaving its cluster, so its services stay registered during a restart.
+RestartKillSignal=SIGUSR2
 # Without this a server that is told to stop ends with 1, as Consul's does, and so does one that fails.
 Environment=PYCONSUL_CLEAN_STOP=1
 Restart=on-failure
 RestartSec=5
-# The exit code of a machine that `cluster remove` has shut out.
+# The exit code of a machine that was removed from its cluster, or is a clone.
 RestartPreventExitStatus=78
 TimeoutStopSec=20
 LimitNOFILE=65536
 # DNS on port 53, where it is wanted.
 AmbientCapabilities=CAP_NET_BIND_SERVICE
-NoNewPrivileges=yes
-ProtectSystem=full
-ProtectHome=yes
+# There is no sandbox: script checks and handlers would inherit it, and would not see the real machine.
 
 [Install]
 WantedBy=multi-user.target
 """
 _ASSERTION = "# A machine that lost its enrollment must not start as an open agent.\nAssertPathExists={}\n"
 _FIRST_START = "[Unit]\nAssertPathExists=\n\n[Service]\nExecStart=\nExecStart={}\nTimeoutStartSec=infinity\n"
+_GROUP = "# For Docker's socket.\nSupplementaryGroups={}\n"
+_PINNED = "# This release does not remember these flags, so ExecStart ends with them: "
 
 
-def unit_text(command: Sequence[str], identity_file: str = "") -> str:
-    """The unit of an agent. With `identity_file` it starts only while that exists."""
-    return _TEXT.format(command=_line(command), assertion=_ASSERTION.format(identity_file) if identity_file else "")
+@dataclass(frozen=True)
+class Unit:
+    """What differs between the units of machines."""
+
+    program: tuple[str, ...]
+    flags: tuple[str, ...]
+    identity_file: str = ""
+    """If set, the agent starts only while this file exists."""
+    docker_group: str = ""
+    pinned_flags: tuple[str, ...] = ()
+    """Flags that only this program needs. The next upgrade drops them."""
+
+    @property
+    def command(self) -> list[str]:
+        """The agent's command line."""
+        return [*self.program, "agent", *self.flags, *self.pinned_flags]
+
+    def text(self) -> str:
+        """Return the content of the unit's file."""
+        return MARK + _TEXT.format(
+            command=_line(self.command),
+            assertion=_ASSERTION.format(self.identity_file) if self.identity_file else "",
+            group=_GROUP.format(self.docker_group) if self.docker_group else "",
+            pinned=f"{_PINNED}{' '.join(self.pinned_flags)}\n" if self.pinned_flags else "",
+        )
+
+
+def parse_unit(text: str) -> Unit:
+    """Read a unit that `install` of this or an earlier release has written. Raises Failure."""
+
+    def value(prefix: str) -> str:
+        return next((line.removeprefix(prefix) for line in text.splitlines() if line.startswith(prefix)), "")
+
+    words = _words(value("ExecStart="))
+    if "agent" not in words[1:]:
+        raise Failure(f"Error: ExecStart in {UNIT_FILE} starts no agent: run `pyconsul install` with your flags again")
+    position, pinned = words.index("agent", 1), value(_PINNED).split()
+    flags = words[position + 1 :]
+    if flags[len(flags) - len(pinned) :] != pinned:
+        pinned = []
+    return Unit(
+        program=tuple(words[:position]),
+        flags=tuple(flags[: len(flags) - len(pinned)]),
+        identity_file=value("AssertPathExists="),
+        docker_group=value("SupplementaryGroups="),
+        pinned_flags=tuple(pinned),
+    )
+
+
+def installed_text() -> str:
+    """Return the text of the unit that `install` wrote; "" without one. Raises Failure for any other unit."""
+    if not BOOTED.is_dir():
+        return ""
+    text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
+    found = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else state().file
+    if found and os.path.lexists(found) and not text.startswith(MARK):
+        raise Failure(f"Error: {found} was not written by install: stop the service, move that file away, and repeat")
+    return text
+
+
+def installed_unit() -> Unit | None:
+    """Return the unit that `install` wrote, if there is one. Raises Failure for any other unit."""
+    text = installed_text()
+    return parse_unit(text) if text else None
 
 
 def first_start_text(command: Sequence[str]) -> str:
@@ -79,6 +152,19 @@ def _quoted(word: str) -> str:
     return '"{}"'.format(escaped.decode().replace("\\x22", '\\"').replace("%", "%%"))
 
 
+def _words(line: str) -> list[str]:
+    """Undo `_line`."""
+    words = []
+    for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
+        if word.startswith('"'):
+            escaped = word[1:-1].replace("%%", "%").replace('\\"', '"').encode()
+            raw = re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), escaped)
+            words.append(raw.decode("utf-8", "surrogateescape"))
+        else:
+            words.append(word)
+    return [*words[:1], *(word.replace("$$", "$") for word in words[1:])]
+
+
 def call(*command: str) -> str:
     """The output of a system program. Raises Failure with its complaint."""
     try:
@@ -90,14 +176,16 @@ def call(*command: str) -> str:
     return done.stdout
 
 
-class State(Record):
+@dataclass(frozen=True)
+class State:
     """What systemd knows of the unit. `invocation` identifies its latest start."""
 
     file: str
     is_running: bool
     is_wanted: bool
     """It runs, starts, or waits for a restart."""
-    has_process: bool
+    pid: int
+    """Of the agent; 0 while none runs."""
     has_ended: bool
     invocation: str
 
@@ -111,14 +199,33 @@ def state() -> State:
         file=told["FragmentPath"],
         is_running=told["ActiveState"] in ("active", "reloading"),
         is_wanted=is_wanted,
-        has_process=told["MainPID"] != "0",
+        pid=int(told["MainPID"]),
         has_ended=not is_wanted or told["SubState"].startswith("auto-restart"),
         invocation=told["InvocationID"],
     )
 
 
+def shown(name: str) -> str:
+    """Return one property of the unit, as its drop-ins leave it. Raises Failure."""
+    return call("systemctl", "show", "--value", f"--property={name}", UNIT).strip()
+
+
+def restart() -> None:
+    """Begin a restart, or a start, at which the agent does not leave its cluster. Raises Failure.
+
+    The signal is sent here too, because systemd before 244 and units of release 0.3.0 lack `RestartKillSignal`.
+    That release has no handler for it: it exits at once, as in a crash, and so does not leave either.
+    """
+    if pid := state().pid:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGUSR2)
+    call("systemctl", "restart", "--no-block", UNIT)
+
+
 def last_complaint(invocation: str) -> str:
     """The agent's line on why a start ended, else its last error or warning; empty without any. Raises Failure."""
+    if not invocation:
+        return ""
     call("journalctl", "--sync")
     match = f"_SYSTEMD_INVOCATION_ID={invocation}"
     lines = call("journalctl", "--quiet", "--all", "--output=cat", f"--lines={LOG_LINES_MAX}", match).splitlines()

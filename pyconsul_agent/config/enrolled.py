@@ -139,6 +139,8 @@ def role_of_token(text: str | None) -> str:
 
 def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
     """Return the join token that an enrolled machine is given. Its file may be gone since the first start."""
+    if path is not None and not files.is_file(path):  # a pipe would be waited for
+        return ""
     try:
         return _token_text(files, environ, token, path)
     except ConfigError:

@@ -6,12 +6,17 @@ import asyncio
 import signal
 from collections.abc import Callable
 
-WORDS = {signal.SIGINT: "interrupt", signal.SIGTERM: "terminated", signal.SIGHUP: "hangup"}
-"""As Go prints them."""
+WORDS = {
+    signal.SIGINT: "interrupt",
+    signal.SIGTERM: "terminated",
+    signal.SIGHUP: "hangup",
+    signal.SIGUSR2: "user defined signal 2",
+}
+"""As Go prints them. SIGUSR2 stops an agent without a leave, for a restart."""
 
 
 def on_signals(caught: Callable[[str], None]) -> Callable[[], None]:
-    """Call `caught(word)` for each SIGINT, SIGTERM and SIGHUP from now on; returns what undoes it.
+    """Call `caught(word)` for each signal of `WORDS` from now on; returns what undoes it.
 
     SIGPIPE is ignored: a peer that closes is an error of its connection, not of the process.
     """

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,28 +19,51 @@ from tests.support.programs import Missing, call, installed, program
 from tests.support.waiting import wait_for
 
 BRIDGE = "machines0"
-PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,sudo,procps"
+PACKAGES = "systemd,systemd-sysv,systemd-container,dbus,python3,python3-venv,sudo,procps,iproute2"
+RELEASED = "5589e9d6"
+"""The commit of release 0.3.0."""
 SITE = "/opt/pyconsul/lib/python3.11/site-packages"
+CHECKOUT = "/srv/checkout"
 ENVIRON = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 HIERARCHIES = ("/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", "/sys/fs/cgroup")
 BOOT_S = 120.0
+COMMAND_S = 900.0
+
+
+def _make_debian(folder: Path) -> None:
+    root = folder / "root"
+    call("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", root, "http://deb.debian.org/debian")
+    (root / "usr/bin/kill").unlink()  # minimal systems lack it
 
 
 def _make_image(folder: Path) -> None:
+    """Install release 0.3.0 as its manual says, and provide the wheels that pip needs to install this checkout."""
     root, pip = folder / "root", (sys.executable, "-m", "pip")
-    call("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", root, "http://deb.debian.org/debian")
-    call(*pip, "wheel", "--no-deps", "-w", folder, ROOT)
-    wanted = ("--python-version=3.11", "--only-binary=:all:")
-    call(*pip, "download", *wanted, "-d", root / "wheels", *folder.glob("*.whl"))
-    script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install --no-index /wheels/*.whl
-        ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/ && systemctl enable systemd-networkd && : > /etc/machine-id"""
+    call("cp", "-a", installed("debian12", (), _make_debian) / "root", root)
+    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASED)
+    call(*pip, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    needed = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
+    call(*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *needed)
+    (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
+    script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl
+        ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/
+        SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id"""
     call("chroot", root, "env", "-i", f"PATH={ENVIRON['PATH']}", "sh", "-ec", script)
 
 
-class Machine:
-    """A container with this checkout's package. Its disks last over boots; /var/lib/pyconsul has 64 MB."""
+def _nspawn(image: Path) -> list[str]:
+    """Return the command that runs the image's systemd-nspawn, so that the host needs no package of systemd."""
+    (loader,) = image.glob("usr/lib/*-linux-gnu/ld-linux-*.so.*")
+    libraries = f"{loader.parent}:{loader.parent}/systemd"
+    return [str(loader), "--library-path", libraries, str(image / "usr/bin/systemd-nspawn")]
 
-    def __init__(self, image: Path, folder: Path, number: int, ending: contextlib.ExitStack) -> None:
+
+class Machine:
+    """A container with a read-only `mount`. Its disks last over boots; /var/lib/pyconsul has 64 MB."""
+
+    def __init__(self, image: Path, folder: Path, number: int, mount: str, ending: contextlib.ExitStack) -> None:
+        self._image, self._mount = image, mount
         self.name, self.address = f"m{number}", f"10.77.0.{number}"
         self.root, self.data, self._log = folder / "root", folder / "data", folder / "console.log"
         self._process: subprocess.Popen[bytes] | None = None
@@ -49,11 +73,7 @@ class Machine:
         for kind, options, target in (("overlay", layers, self.root), ("tmpfs", "size=64m", self.data)):
             subprocess.run(["mount", "-t", kind, "-o", options, kind, target], check=True)
             ending.callback(subprocess.run, ["umount", target], check=True)
-        (self.root / "etc/hostname").write_text(f"{self.name}\n")
-        (self.root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{self.address} {self.name}\n")
-        (self.root / "etc/resolv.conf").write_text("")
-        network = f"[Match]\nName=host0\n[Network]\nAddress={self.address}/24\nLinkLocalAddressing=no\n"
-        (self.root / "etc/systemd/network/10-host0.network").write_text(network)
+        self._write_host_files()
         # Without a systemd outside, nobody else gives each container a control group of its own.
         hierarchies = [each for each in HIERARCHIES if Path(each, "cgroup.procs").exists()]
         self._groups = [Path(each, f"pyconsul-test-{os.getpid()}-{number}") for each in hierarchies]
@@ -62,23 +82,40 @@ class Machine:
             ending.callback(_remove_group, group)
         ending.callback(self.power_off)
 
-    def boot(self) -> None:
+    def _write_host_files(self) -> None:
+        self.write("/etc/hostname", f"{self.name}\n")
+        self.write("/etc/hosts", f"127.0.0.1 localhost\n{self.address} {self.name}\n")
+        self.write("/etc/resolv.conf", "")
+        network = f"[Match]\nName=host0\n[Network]\nAddress={self.address}/24\nLinkLocalAddressing=no\n"
+        self.write("/etc/systemd/network/10-host0.network", network)
+
+    def write(self, path: str, text: str) -> None:
+        """Write a file of the machine, which may be off."""
+        (self.root / path.lstrip("/")).write_text(text)
+
+    def copy_disk_of(self, other: Machine) -> None:
+        """Take another machine's programs, settings and data, and keep this one's host name and address."""
+        for name in ("etc", "opt"):
+            subprocess.run(["cp", "-a", "--update", other.root / name, self.root], check=True)
+        subprocess.run(["cp", "-aT", other.data, self.data], check=True)
+        self._write_host_files()
+
+    def boot(self, until: str = "systemctl is-system-running | grep -E 'running|degraded'") -> None:
+        """Start the machine, and wait until the line `until` succeeds on it."""
         enter = "".join(f"echo $$ > {group}/cgroup.procs; " for group in self._groups)
-        words = [
-            "systemd-nspawn", "--boot", "--register=no", "--keep-unit", "--console=pipe", "--resolv-conf=off",
-            "--link-journal=no", f"--machine={self.name}", f"--directory={self.root}", f"--network-bridge={BRIDGE}",
-            f"--bind-ro={ROOT}/pyconsul_agent:{SITE}/pyconsul_agent", f"--bind={self.data}:/var/lib/pyconsul",
-        ]  # fmt: skip
+        words = [*_nspawn(self._image), "--boot", "--register=no", "--keep-unit", "--console=pipe", "--resolv-conf=off"]
+        words += ["--link-journal=no", f"--machine={self.name}", f"--network-bridge={BRIDGE}"]
+        words += [f"--directory={self.root}", f"--bind-ro={self._mount}", f"--bind={self.data}:/var/lib/pyconsul"]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 ["sh", "-ec", f'{enter}exec "$@"', "-", *words], stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
-        wait_for(self._is_up, timeout_s=BOOT_S, every_s=0.5, what=f"the boot of {self.name}")
+        wait_for(lambda: self._is_up(until), timeout_s=BOOT_S, every_s=0.5, what=f"the boot of {self.name}")
 
-    def _is_up(self) -> bool:
+    def _is_up(self, line: str) -> bool:
         assert self._process is not None
         assert self._process.poll() is None, self._log.read_text()
-        return bool(self._init()) and self.run("systemctl is-system-running").stdout.strip() in ("running", "degraded")
+        return bool(self._init()) and self.run(line).returncode == 0
 
     def _init(self) -> str:
         """The process ID of its systemd, once that runs."""
@@ -94,7 +131,7 @@ class Machine:
     def run(self, line: str, typed: str = "") -> subprocess.CompletedProcess[str]:
         """A line for root's shell."""
         words = [shutil.which("nsenter"), "--all", f"--target={self._init()}", "sh", "-c", line]
-        return subprocess.run(words, input=typed, capture_output=True, text=True, env=ENVIRON, timeout=300)
+        return subprocess.run(words, input=typed, capture_output=True, text=True, env=ENVIRON, timeout=COMMAND_S)
 
     def ok(self, line: str, typed: str = "") -> str:
         """The output of a line that must succeed."""
@@ -107,15 +144,26 @@ class Machine:
         return self.ok(f"systemctl show --value -p {name} pyconsul")
 
 
+def _copy_checkout(target: Path) -> Path:
+    """Copy what an installation needs, so that edits during the test have no effect."""
+    target.mkdir()
+    parts = ("pyconsul_agent", "scripts", "pyproject.toml", "README.md", "LICENSE")
+    subprocess.run(["cp", "-a", *(ROOT / part for part in parts), target], check=True)
+    return target
+
+
 def _remove_group(group: Path) -> None:
     for folder, _, _ in os.walk(group, topdown=False):
         os.rmdir(folder)
 
 
 @contextlib.contextmanager
-def machines(count: int) -> Iterator[list[Machine]]:
-    """So many, booted. Raises Missing."""
-    for name in ("debootstrap", "systemd-nspawn", "nsenter", "ip", "pgrep"):
+def machines(count: int, *, is_released: bool = False, booted: int | None = None) -> Iterator[list[Machine]]:
+    """Make machines, and boot the first `booted`, or all. Raises Missing.
+
+    /opt/pyconsul has this checkout's package. With `is_released` it has release 0.3.0, and the checkout is in CHECKOUT.
+    """
+    for name in ("debootstrap", "nsenter", "ip", "pgrep"):
         program(name)
     if os.geteuid() != 0 or not go_offline():
         raise Missing("containers need root and a network namespace")
@@ -123,7 +171,9 @@ def machines(count: int) -> Iterator[list[Machine]]:
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as ending:
         subprocess.run(["ip", "link", "add", BRIDGE, "up", "type", "bridge"], check=True)
         ending.callback(subprocess.run, ["ip", "link", "delete", BRIDGE], check=True)
-        made = [Machine(image, Path(folder, str(number)), number, ending) for number in range(1, count + 1)]
-        for machine in made:
+        checkout = _copy_checkout(Path(folder, "checkout"))
+        mount = f"{checkout}:{CHECKOUT}" if is_released else f"{checkout}/pyconsul_agent:{SITE}/pyconsul_agent"
+        made = [Machine(image, Path(folder, str(number)), number, mount, ending) for number in range(1, count + 1)]
+        for machine in made[:booted]:
             machine.boot()
         yield made

@@ -1,5 +1,6 @@
 """`install` under a real systemd, on three machines. The tests share them, and each leaves the cluster whole."""
 
+import json
 import re
 import shlex
 
@@ -22,9 +23,8 @@ def site():
         lines = first.ok("sudo pyconsul install -init").splitlines()
         assert lines[0].startswith("Cluster dc1 is running, with TLS, ACLs and gossip encryption.")
         assert lines[3:] == ["Keep a copy of /var/lib/pyconsul/backup.key: backups need it."]
-        commands = dict(re.fullmatch(r"  a (\w+):  (sudo .*)", line).groups() for line in lines[1:3])
-        token = commands["client"].split()[-1]
-        joined = client.ok(f"sudo pyconsul install -retry-join {first.address} -join-token-file /dev/stdin", token)
+        commands = dict(re.fullmatch(r"  a (\w+):  (echo .*)", line).groups() for line in lines[1:3])
+        joined = client.ok(f"umask 077; {commands['client']}")
         assert joined == "m2 is running as a client of dc1, a cluster of 2."
         yield first, client, spare, commands
 
@@ -45,7 +45,7 @@ def test_the_join_token_is_nowhere_on_the_machine(site):
     places = "journalctl -o export; ps axeww; systemctl show pyconsul; grep -rah -D skip PYC1 /etc /run /var; true"
     seen = client.ok(f"({places}) | tr -cd '[:print:]\\n'")
     assert "pyconsul agent -config-dir=/etc/pyconsul.d" in seen
-    assert commands["client"].split()[-1] not in seen
+    assert commands["client"].split()[1] not in seen
     assert client.ok("ps -o user= -p " + client.shown("MainPID")) == "pyconsul"
 
 
@@ -61,7 +61,7 @@ def test_a_repetition_restarts_nothing(site):
     first, client, _, commands = site
     for machine, line in ((first, "sudo pyconsul install -init"), (client, commands["client"])):
         before = machine.shown("MainPID")
-        machine.ok(line)
+        assert "PYC1" not in machine.ok(line)
         assert machine.shown("MainPID") == before
 
 
@@ -70,6 +70,19 @@ def test_flags_reach_the_agent_as_they_were_typed(site):
     first.ok(f"pyconsul install -node-meta {shlex.quote('odd:' + ODD)}")
     words = first.ok(f"cat /proc/{first.shown('MainPID')}/cmdline").split("\0")
     assert f"-node-meta=odd:{ODD}" in words
+
+
+def test_a_reload_starts_a_script_check_that_sees_the_real_machine(site):
+    first, *_ = site
+    first.ok("pyconsul install -enable-local-script-checks")
+    first.ok("touch /home/file && install -d -o pyconsul /etc/handled")
+    first.write("/etc/sudoers.d/check", "pyconsul ALL=NOPASSWD: /usr/bin/id\n")
+    script = "test -e /home/file && sudo -n id -u > /etc/handled/user"
+    check = {"name": "real", "args": ["sh", "-c", script], "interval": "1s"}
+    first.write("/etc/pyconsul.d/check.json", json.dumps({"check": check}))
+    first.ok("test ! -e /bin/kill && systemctl reload pyconsul")
+    wait_for(lambda: first.run("cat /etc/handled/user").stdout == "0\n", every_s=0.5, what="the check")
+    first.ok("rm /etc/pyconsul.d/check.json && systemctl reload pyconsul")
 
 
 def test_flags_that_the_agent_refuses_leave_the_earlier_service_running(site):
@@ -122,10 +135,10 @@ def test_a_machine_that_cannot_be_installed_is_told_why_and_keeps_no_unit(site):
     assert "cluster token" in refusal(spare, f"pyconsul install -retry-join {first.address} -join-token {revoked}")
     elsewhere = commands["client"].replace(first.address, spare.address)
     assert "Cannot enroll yet" in refusal(spare, f"{elsewhere} -wait 7s")
-    assert spare.run(f"timeout 6 {elsewhere.removeprefix('sudo ')}").returncode == 124
-    spare.ok("chmod 700 /opt/pyconsul/lib")
+    assert spare.run(elsewhere.replace("sudo", "timeout 6")).returncode == 124
+    spare.ok("chmod 700 /opt")
     assert "the user pyconsul cannot run" in refusal(spare, commands["client"])
-    spare.ok(f"chmod 755 /opt/pyconsul/lib && test ! -e {UNIT} && test ! -e /run/pyconsul-install")
+    spare.ok(f"chmod 755 /opt && test ! -e {UNIT} && test ! -e /run/pyconsul-install")
     assert spare.shown("ActiveState") == "inactive"
     spare.ok("systemctl mask pyconsul")
     assert "was not written by install" in refusal(spare, commands["client"])
@@ -134,6 +147,7 @@ def test_a_machine_that_cannot_be_installed_is_told_why_and_keeps_no_unit(site):
 
 def test_a_server_joins_by_the_printed_line_and_keeps_its_data_over_a_removal_of_the_service(site):
     first, _, spare, commands = site
+    spare.ok("chmod 700 /opt/pyconsul/lib")  # as pip leaves it under a strict umask
     assert spare.ok(commands["server"]) == "m3 is running as a server of dc1, a cluster of 3."
     identity = spare.ok("cat /var/lib/pyconsul/node-id")
     spare.ok(f"pyconsul install -remove && test ! -e {UNIT} && ! pgrep -u pyconsul")

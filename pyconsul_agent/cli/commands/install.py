@@ -18,14 +18,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands import agent
+from pyconsul_agent.cli.commands.install_containers import docker_group
 from pyconsul_agent.cli.commands.install_outcome import PAUSE_S, examined, report
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag, Value
-from pyconsul_agent.cli.systemd import MARK, NAME, UNIT, call
+from pyconsul_agent.cli.systemd import NAME, UNIT, call
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import seconds
@@ -33,13 +34,8 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 DATA = Path("/var/lib/pyconsul")
 CONFIG = Path("/etc/pyconsul.d")
-UNIT_FILE = Path("/etc/systemd/system", UNIT)
-BOOTED = Path("/run/systemd/system")
-"""There if systemd is the init system: sd_booted(3)."""
-DROP_IN = BOOTED / f"{UNIT}.d" / "first-start.conf"
+DROP_IN = systemd.BOOTED / f"{UNIT}.d" / "first-start.conf"
 HANDED = Path("/run/pyconsul-install")
-HIDDEN = ("/root", "/home", "/run/user")
-"""What the unit's `ProtectHome` hides."""
 FIRST_FILES = ("init-file", "restore", "backup-key-file")
 FIRST_FLAGS = ("init", "trial", "join-token", "join-token-file", *FIRST_FILES)
 PATH_FLAGS = ("log-file", "pid-file", "ui-dir")
@@ -61,35 +57,36 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Error: -remove takes no flags of the agent: leave them out")
     if not context.on("dry-run") and os.geteuid() != 0:
         raise Failure("Error: install needs root: repeat it with sudo, or see what it would do with -dry-run")
-    if not BOOTED.is_dir():
+    if not systemd.BOOTED.is_dir():
         raise Failure("Error: systemd does not run this machine: let its init system start `pyconsul agent` instead")
-    earlier = _own_unit()
+    earlier = systemd.installed_text()
     if context.on("remove"):
         return _remove(context, is_installed=bool(earlier))
     options = _options(context, given)
     if "AssertPathExists=" in earlier and not options.enrolled:
         raise Failure(f"Error: {DATA} has lost its enrollment: give a new join token, or run `install -remove` first")
-    command = [*_program(), "agent", f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_lasting_words(given)]
-    text = MARK + systemd.unit_text(command, str(DATA / IDENTITY_FILE) if options.enrolled else "")
+    unit = systemd.Unit(
+        program=tuple(_program()),
+        flags=(f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_lasting_words(given)),
+        identity_file=str(DATA / IDENTITY_FILE) if options.enrolled else "",
+        docker_group=docker_group(options, context.make_env().files),
+    )
+    if unit.docker_group:
+        context.err.write(
+            f"For Docker's socket the agent gets the group {unit.docker_group}, which is as good as root\n"
+        )
     if context.on("dry-run"):
         context.say(f"Would make what is missing of the user {NAME}, {DATA} and {CONFIG}, and start this unit.")
         if options.enrolled:
             context.say(f"The flags and secrets of the first start would be handed over in {HANDED}, and then deleted.")
-        context.out.write(f"\n# {UNIT_FILE}\n{text}")
+        context.out.write(f"\n# {systemd.UNIT_FILE}\n{unit.text()}")
         return 0
     _make_account()
-    with _first_start(command, given, options):
-        outcome = _activate(context, options, text, earlier)
-    return report(context, options, outcome)
-
-
-def _own_unit() -> str:
-    """The text of the unit that an earlier run wrote, empty without one. Raises Failure for any other unit."""
-    text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
-    found = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else systemd.state().file
-    if found and os.path.lexists(found) and not text.startswith(MARK):
-        raise Failure(f"Error: {found} was not written by install: stop the service, move that file away, and repeat")
-    return text
+    require_runnable(unit.program)
+    founds = context.on("init") and not (DATA / IDENTITY_FILE).exists()
+    with interruptible(), _first_start(unit.command, given, options):
+        outcome = _activate(context, options, unit, earlier)
+    return report(context, options, outcome, has_founded=founds)
 
 
 def _options(context: Context, given: Mapping[str, Value]) -> Options:
@@ -110,13 +107,9 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
 
 
 def _program() -> list[str]:
-    """The words that start this program. Raises Failure if the unit would hide a part of it."""
+    """Return the words that start this program."""
     script = Path(sys.argv[0]).resolve()
-    words = [str(script)] if script.name in (NAME, "consul") else [sys.executable, "-m", "pyconsul_agent"]
-    for part in (Path(words[0]), Path(sys.executable).resolve(), Path(__file__).parents[2]):
-        if any(part.is_relative_to(folder) for folder in HIDDEN):
-            raise Failure(f"Error: a service cannot read {part}: install into /opt/pyconsul, with the system's Python")
-    return words
+    return [str(script)] if script.name in (NAME, "consul") else [sys.executable, "-m", "pyconsul_agent"]
 
 
 def _lasting_words(given: Mapping[str, Value]) -> Iterator[str]:
@@ -146,8 +139,14 @@ def _make_account() -> None:
     if not CONFIG.exists():
         CONFIG.mkdir()
         _share(CONFIG)
-    if not _is_run_by_user(program := _program()):
-        raise Failure(f"Error: the user {NAME} cannot run {program[0]}: let everybody read it (chmod -R a+rX)")
+
+
+def require_runnable(program: Sequence[str]) -> None:
+    """Raise Failure unless the service's user can run a program. One below /opt/pyconsul is made readable first."""
+    with failing("Error", OSError):
+        releases.make_readable(releases.environment_of(program))
+    if not _is_run_by_user(program):
+        raise Failure(f"Error: the user {NAME} cannot run {program[0]}: install it with `sudo scripts/install`")
 
 
 def _is_run_by_user(program: Sequence[str]) -> bool:
@@ -157,7 +156,7 @@ def _is_run_by_user(program: Sequence[str]) -> bool:
             [*program, "version"],
             user=account.pw_uid, group=account.pw_gid, extra_groups=[], env={}, cwd="/", capture_output=True,
         )  # fmt: skip
-    except PermissionError:
+    except (PermissionError, FileNotFoundError):
         return False
     return done.returncode == 0
 
@@ -169,21 +168,31 @@ def _share(path: Path) -> None:
 
 
 @contextmanager
-def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
-    """Within it, the unit has the flags of the first start. A hang-up or SIGTERM ends it as Ctrl-C does."""
+def interruptible() -> Iterator[None]:
+    """Within it, a hang-up or SIGTERM acts as Ctrl-C does, so that half-made changes are undone."""
     handlers = {each: signal.signal(each, signal.default_int_handler) for each in (signal.SIGHUP, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
+    """Within it, the unit has the flags of the first start."""
     try:
         _forget_first_start()
         if options.enrolled and not (DATA / IDENTITY_FILE).exists():
             words = list(_handed_words(given, options.enrolled.join_token))
             DROP_IN.parent.mkdir(exist_ok=True)
             DROP_IN.write_text(systemd.first_start_text([*command, *words]))
+            DROP_IN.parent.chmod(0o755)
+            DROP_IN.chmod(0o644)
         yield
     finally:
         _forget_first_start()
         call("systemctl", "daemon-reload")
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
 
 
 def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
@@ -218,77 +227,115 @@ def _forget_first_start() -> None:
     DROP_IN.unlink(missing_ok=True)
 
 
-def _activate(context: Context, options: Options, text: str, earlier: str) -> Outcome:
+def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outcome | None:
+    """Replace the installed unit, and restart the agent unless it is stopped, which gives None. Raises Failure."""
+    earlier, before = systemd.installed_text(), systemd.state()
+    has_restarted = False
+    try:
+        _write_unit(context, unit.text())
+        call("systemctl", "daemon-reload")
+        if f"path={unit.program[0]} " not in systemd.shown("ExecStart"):
+            raise Failure(f"Error: a drop-in overrides ExecStart: remove that line with `systemctl edit {NAME}`")
+        if not before.is_wanted:
+            return None
+        has_restarted = True
+        systemd.restart()
+        return _awaited(context, options, before.invocation)
+    except (Failure, KeyboardInterrupt) as error:
+        if isinstance(error, Failure) or not _has_started_since(before):
+            _put_back(context, earlier, restart=has_restarted)
+        raise
+
+
+def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: str) -> Outcome:
     """Start the unit, unless it runs as wanted, and wait. If the agent fails, the earlier unit is put back."""
-    before = systemd.state()
+    before, text = systemd.state(), unit.text()
     try:
         if text != earlier:
             _write_unit(context, text)
         call("systemctl", "daemon-reload")
         call("systemctl", "enable", UNIT)
-        if text != earlier or not before.is_running:
-            call("systemctl", "stop", UNIT)
-            call("systemctl", "start", "--no-block", UNIT)
-        return _awaited(context, options)
+        if text == earlier and before.is_running:
+            return _awaited(context, options, None)
+        systemd.restart()
+        return _awaited(context, options, before.invocation)
     except (Failure, KeyboardInterrupt) as error:
         if isinstance(error, Failure) or not systemd.state().is_running:
-            _put_back(context, earlier, start=before.is_wanted)
+            if not before.is_wanted:
+                call("systemctl", "stop", UNIT)
+            _put_back(context, earlier, restart=before.is_wanted)
         raise
 
 
-def _awaited(context: Context, options: Options) -> Outcome:
-    """What `troubleshoot` sees when it is content or the time is over. Raises Failure if the agent does not run."""
-    began, wait_s = time.monotonic(), seconds(parse_duration(context.text("wait")))
-    invocation, has_spoken = "", False
+def _has_started_since(before: systemd.State) -> bool:
+    now = systemd.state()
+    return now.is_running and now.invocation != before.invocation
+
+
+def wait_s(context: Context) -> float:
+    """Return the value of `-wait`."""
+    return seconds(parse_duration(context.text("wait")))
+
+
+def _awaited(context: Context, options: Options, replaced: str | None) -> Outcome:
+    """Return what `troubleshoot` sees when it finds nothing broken, or the time is over.
+
+    `replaced` is the invocation from before the restart, whose end is no failure. Raises Failure if no agent runs.
+    """
+    began, invocation, has_spoken = time.monotonic(), "", False
     while True:
         now = systemd.state()
-        if now.has_ended or invocation not in ("", now.invocation):
+        is_restarting = now.invocation == replaced and now.is_wanted
+        if not is_restarting and (now.has_ended or invocation not in ("", now.invocation)):
             cause = systemd.last_complaint(invocation or now.invocation)
             raise Failure(f"Error: {cause or f'the agent has ended: `journalctl -u {NAME}` says why'}")
-        invocation = now.invocation if now.has_process else invocation
-        outcome = examined(context, options) if now.is_running else None
+        if now.pid and not is_restarting:
+            invocation = now.invocation
+        outcome = examined(context, options) if now.is_running and not is_restarting else None
         waited_s = time.monotonic() - began
-        if outcome and (not outcome.is_broken or waited_s >= wait_s):
+        is_over = waited_s >= wait_s(context)
+        if outcome and (not outcome.is_broken or is_over):
             return outcome
-        if waited_s >= wait_s:
+        if is_over:
             cause = systemd.last_complaint(invocation) or f"see `journalctl -u {NAME}`"
             raise Failure(f"Error: the agent is not ready after {context.text('wait')} (-wait): {cause}")
         if waited_s >= QUIET_S and not has_spoken:
-            cause = "`troubleshoot` is not content yet" if outcome else systemd.last_complaint(invocation)
+            cause = "`troubleshoot` still finds a fault" if outcome else systemd.last_complaint(invocation)
             context.err.write(f"Waiting up to {context.text('wait')}: {cause or 'the agent is starting'}\n")
             has_spoken = True
         time.sleep(PAUSE_S)
 
 
 def _write_unit(context: Context, text: str) -> None:
-    context.make_env().files.write_atomic(str(UNIT_FILE), text.encode(), mode=0o644)
+    context.make_env().files.write_atomic(str(systemd.UNIT_FILE), text.encode(), mode=0o644)
 
 
-def _put_back(context: Context, earlier: str, *, start: bool) -> None:
+def _put_back(context: Context, earlier: str, *, restart: bool) -> None:
+    """Restore the earlier unit, or delete ours if there was none."""
     if not earlier:
-        return _delete_unit()
-    call("systemctl", "stop", UNIT)
+        _delete_unit()
+        return
     _forget_first_start()
-    if UNIT_FILE.read_text(errors="replace") != earlier:
+    if systemd.UNIT_FILE.read_text(errors="replace") != earlier:
         _write_unit(context, earlier)
     call("systemctl", "daemon-reload")
-    if start:
-        call("systemctl", "start", "--no-block", UNIT)
-    return None
+    if restart:
+        systemd.restart()
 
 
 def _delete_unit() -> None:
     call("systemctl", "disable", "--now", UNIT)
-    UNIT_FILE.unlink()
+    systemd.UNIT_FILE.unlink()
     _forget_first_start()
     call("systemctl", "daemon-reload")
 
 
 def _remove(context: Context, *, is_installed: bool) -> int:
     if not is_installed:
-        context.say(f"Nothing to remove: there is no {UNIT_FILE}")
+        context.say(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
     elif context.on("dry-run"):
-        context.say(f"Would stop the agent and delete {UNIT_FILE}. {DATA}, {CONFIG} and the user {NAME} would stay.")
+        kept = f"{DATA}, {CONFIG} and the user {NAME}"
+        context.say(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would stay.")
     else:
         _delete_unit()
         context.say(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} stay.")

@@ -19,20 +19,27 @@ from pyconsul_agent.hostport import endpoint, reachable
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24
+TOKEN_VARIABLES = ("CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE")
 TOKEN_ATTEMPTS_MAX = 40
 """admin.token is written a moment after the first election."""
 
 
-def _clients(context: Context, options: Options, token_file: str) -> Iterator[API]:
+def _clients(context: Context, options: Options, token_file: str, *, keeps_token: bool = False) -> Iterator[API]:
     """Clients of the service. The caller's CONSUL_ variables count only if it has no plain HTTP."""
     environ = context.environ
     if options.ports.http > 0 and options.resolved.http:
         host = options.resolved.http[0]
         address = host if host.startswith("unix:") else endpoint(reachable(host), options.ports.http)
-        environ = {"CONSUL_HTTP_ADDR": address}
+        environ = {name: value for name, value in environ.items() if keeps_token and name in TOKEN_VARIABLES}
+        environ["CONSUL_HTTP_ADDR"] = address
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
     own = dataclasses.replace(context, environ=environ, values=values)
     return (dataclasses.replace(api, timeout_s=ANSWER_S) for api in clients(own, [], token_file))
+
+
+def operator_client(context: Context, options: Options) -> API:
+    """Return a client of the service with an enrolled server's admin token, or else with the caller's token."""
+    return next(_clients(context, options, ADMIN_FILE, keeps_token=options.enrolled is None))
 
 
 def examined(context: Context, options: Options) -> Outcome:
@@ -40,23 +47,26 @@ def examined(context: Context, options: Options) -> Outcome:
     return examine(_clients(context, options, NAME), dial_member)
 
 
-def report(context: Context, options: Options, outcome: Outcome) -> int:
+def report(context: Context, options: Options, outcome: Outcome, *, has_founded: bool) -> int:
     """Say what has become of the service; the exit code. Raises Failure."""
     if outcome.is_broken or outcome.seen is None:
         tell(context, outcome)
         return context.complain("The service is installed and keeps running, but `troubleshoot` is not content")
-    if not context.on("init"):
+    if not has_founded:
         alive = sum(state == ALIVE for state in outcome.seen.members.values())
         role = "server" if options.server else "client"
         context.say(f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive}.")
+        if context.given.get("init"):
+            context.say("The cluster exists already. `sudo pyconsul cluster token` prints a token for another machine.")
         return 0
     tokens = {role: _join_token(context, options, role) for role in ("server", "client")}
     context.say(
         f"Cluster {options.datacenter} is running, with TLS, ACLs and gossip encryption. "
         f"To add machines within {TOKEN_HOURS} hours:"
     )
+    command = f"sudo pyconsul install {' '.join(_join_flags(options))} -join-token-file /dev/stdin"
     for role, token in tokens.items():
-        context.say(f"  a {role}:  sudo pyconsul install {' '.join(_join_flags(options))} -join-token {token}")
+        context.say(f"  a {role}:  echo {token} | {command}")  # sudo logs its arguments, but not its input
     context.say(f"Keep a copy of {options.data_dir}/backup.key: backups need it.")
     return 0
 

@@ -1,76 +1,29 @@
 """`install` against a stand-in for systemd. tests/integration/test_install.py has the real one."""
 
-import io
 import os
-import pwd
 import stat
-from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import systemd
-from pyconsul_agent.cli.commands import install, install_outcome
-from pyconsul_agent.cli.commands.troubleshoot import Outcome, Seen
-from pyconsul_agent.cli.main import main
+from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli.commands import install, install_containers
+from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire.join_token import JoinToken
 from tests.support.processes import ROOT
+from tests.unit.cli.systemd_support import PROGRAM, SEEN, command, enroll, fake_system, handed
 
 TOKEN = JoinToken("client", "ab" * 32, bytes(24)).text()
 JOIN = ("-retry-join=10.0.0.1", f"-join-token={TOKEN}")
-PROGRAM = "/opt/pyconsul/bin/pyconsul"
-REAL_PROGRAM = install._program
-SEEN = Seen("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
-
-
-class System:
-    """`systemctl` and `journalctl`. A start leads to `after_start`, and notes what the service could read then."""
-
-    def __init__(self):
-        self.state, self.after_start = "inactive dead", "active running"
-        self.log, self.fragment, self.starts = "", "", []
-        self.outcome = Outcome(SEEN, [], [{"Severity": "warning"}])
-
-    def __call__(self, program, verb, *more):
-        if verb in ("stop", "disable"):
-            self.state = "inactive dead"
-        elif verb == "start":
-            self.state = self.after_start
-            files = {path.name: (path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()}
-            self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
-        elif verb == "show":
-            active, sub = self.state.split()
-            return f"FragmentPath={self.fragment}\nActiveState={active}\nSubState={sub}\nMainPID=7\nInvocationID=a\n"
-        return self.log if program == "journalctl" else ""
-
-
-def handed():
-    return list(install.HANDED.glob("*"))
 
 
 @pytest.fixture
 def system(tmp_path, monkeypatch):
-    made = System()
-    for name in ("DATA", "CONFIG", "UNIT_FILE", "DROP_IN", "HANDED"):
-        path = tmp_path / name / getattr(install, name).name
-        path.parent.mkdir()
-        monkeypatch.setattr(install, name, path)
-    monkeypatch.setattr(install, "BOOTED", tmp_path)
-    monkeypatch.setattr(install, "call", made)
-    monkeypatch.setattr(systemd, "call", made)
-    monkeypatch.setattr(install, "examined", lambda *_: made.outcome)
-    monkeypatch.setattr(install, "_program", lambda: [PROGRAM])
-    monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
-    monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_gid=os.getgid()))
-    return made
+    return fake_system(tmp_path, monkeypatch)
 
 
 def run(*words, environ=None, own=("-node=n1", "-bind=10.0.0.9")):
-    out, err = io.StringIO(), io.StringIO()
-    code = main(["install", *own, *words], out=out, err=err, stdin=io.BytesIO(), environ=environ or {})
-    return code, out.getvalue(), err.getvalue()
+    return command("install", *own, *words, environ=environ)
 
 
 def refusal(*words, **more):
@@ -82,8 +35,8 @@ def refusal(*words, **more):
 
 def test_the_example_is_the_unit_that_install_writes():
     example = (ROOT / "examples/systemd/pyconsul.service").read_text()
-    command = [PROGRAM, "agent", f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}"]
-    assert example[example.index("[Unit]") :] == systemd.unit_text(command)
+    text = systemd.Unit((PROGRAM,), (f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}")).text()
+    assert example[example.index("[Unit]") :] == text.removeprefix(systemd.MARK)
 
 
 @pytest.mark.parametrize(
@@ -97,21 +50,23 @@ def test_the_example_is_the_unit_that_install_writes():
     ],
 )
 def test_a_word_stays_text_in_the_unit(word, written):
-    assert f"\nExecStart=/p {written}\n" in systemd.unit_text(["/p", word])
+    unit = systemd.Unit(("/p",), (word, "é\\"), "/identity", "docker", ("-node=n1",))
+    assert f"\nExecStart=/p agent {written} " in unit.text()
+    assert systemd.parse_unit(unit.text()) == unit
 
 
 def test_the_first_server_prints_the_commands_for_the_others(system):
     code, out, _ = run("-init", "-datacenter=east", "-server-port=9300")
-    flags = "-retry-join 10.0.0.9 -server-port 9300 -datacenter east"
+    flags = "-retry-join 10.0.0.9 -server-port 9300 -datacenter east -join-token-file /dev/stdin"
     assert code == 0
     assert out.splitlines() == [
         "Cluster east is running, with TLS, ACLs and gossip encryption. To add machines within 24 hours:",
-        f"  a server:  sudo pyconsul install {flags} -join-token PYC1-server-x",
-        f"  a client:  sudo pyconsul install {flags} -join-token PYC1-client-x",
+        f"  a server:  echo PYC1-server-x | sudo pyconsul install {flags}",
+        f"  a client:  echo PYC1-client-x | sudo pyconsul install {flags}",
         f"Keep a copy of {install.DATA}/backup.key: backups need it.",
     ]
     assert " -init\n" in system.starts[0][0]
-    assert " -init" not in install.UNIT_FILE.read_text()
+    assert " -init" not in systemd.UNIT_FILE.read_text()
 
 
 @pytest.mark.parametrize("way", ["flag", "file", "variable"])
@@ -124,8 +79,8 @@ def test_the_join_token_is_handed_over_in_a_file_that_is_deleted(system, tmp_pat
     assert files == {"join-token": (TOKEN, 0o640)}
     assert f"-join-token-file={install.HANDED}/join-token" in drop_in
     assert TOKEN not in drop_in
-    assert "join-token" not in install.UNIT_FILE.read_text()
-    assert f"AssertPathExists={install.DATA}/enrollment.json" in install.UNIT_FILE.read_text()
+    assert "join-token" not in systemd.UNIT_FILE.read_text()
+    assert f"AssertPathExists={install.DATA}/enrollment.json" in systemd.UNIT_FILE.read_text()
     assert not install.HANDED.exists() and not install.DROP_IN.exists()
 
 
@@ -168,15 +123,15 @@ def test_a_refused_token_ends_with_the_line_of_the_agent_and_leaves_nothing(syst
     system.after_start, system.log = "activating auto-restart", "[WARN] a warning\n==> cannot enroll: it has expired\n"
     assert refusal(*JOIN) == "Error: cannot enroll: it has expired\n"
     assert system.state == "inactive dead"
-    assert not any(path.exists() for path in (install.UNIT_FILE, install.DROP_IN, install.HANDED))
+    assert not any(path.exists() for path in (systemd.UNIT_FILE, install.DROP_IN, install.HANDED))
 
 
 def test_an_agent_that_does_not_get_ready_leaves_the_earlier_unit(system):
     run()
-    before = install.UNIT_FILE.read_text()
+    before = systemd.UNIT_FILE.read_text()
     system.after_start = "activating start"
     assert "not ready after 0s" in refusal("-wait=0s", "-log-level=debug")
-    assert (install.UNIT_FILE.read_text(), len(system.starts)) == (before, 3)
+    assert (systemd.UNIT_FILE.read_text(), len(system.starts)) == (before, 3)
 
 
 def test_a_cluster_that_is_broken_is_not_called_running(system):
@@ -201,19 +156,56 @@ def test_bad_flags_change_nothing(system, words, cause):
 
 
 def test_a_machine_without_systemd_is_named(system, monkeypatch, tmp_path):
-    monkeypatch.setattr(install, "BOOTED", tmp_path / "none")
+    monkeypatch.setattr(systemd, "BOOTED", tmp_path / "none")
     assert "systemd does not run" in refusal("-init")
 
 
-def test_a_program_in_a_home_folder_is_refused(system, monkeypatch):
-    monkeypatch.setattr(install, "_program", REAL_PROGRAM)
-    monkeypatch.setattr("sys.argv", ["/home/ann/venv/bin/pyconsul"])
-    assert "cannot read /home/ann/venv/bin/pyconsul: install into /opt/pyconsul" in refusal("-init")
+def test_a_program_that_the_service_cannot_run_is_refused(system, monkeypatch):
+    monkeypatch.setattr(install, "_is_run_by_user", lambda _: False)
+    assert f"the user pyconsul cannot run {PROGRAM}" in refusal("-init")
+
+
+def test_a_strict_umask_hides_nothing_from_the_service(system, monkeypatch):
+    earlier_umask = os.umask(0o077)
+    try:
+        (releases.HOME / "bin").mkdir(parents=True)
+        (releases.HOME / "bin" / "pyconsul").touch(0o777)
+        (releases.HOME / "module.py").touch()
+        monkeypatch.setattr(install, "_program", lambda: releases.program_of(releases.HOME))
+        assert run(*JOIN)[0] == 0
+    finally:
+        os.umask(earlier_umask)
+    paths = (releases.HOME, releases.HOME / "bin/pyconsul", releases.HOME / "module.py", install.CONFIG)
+    assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o755, 0o755, 0o644, 0o750]
+
+
+def test_a_repeated_init_makes_no_join_token(system):
+    enroll("server")
+    code, out, _ = run("-init")
+    assert code == 0
+    assert "PYC1" not in out and "cluster token" in out
+
+
+def test_containers_are_registered_with_the_group_of_the_socket_and_a_token(system, tmp_path, monkeypatch):
+    socket, flags = tmp_path / "docker.sock", (*JOIN, "-register-containers=published")
+    monkeypatch.setattr(install_containers, "SOCKET", socket)
+    assert "config_file_service_registration" in refusal(*flags)
+    install.CONFIG.mkdir()
+    (install.CONFIG / "token.hcl").write_text('acl { tokens { config_file_service_registration = "secret" } }')
+    assert "start Docker" in refusal(*flags)
+    socket.touch(0o600)
+    assert "only root may use" in refusal(*flags)
+    socket.chmod(0o660)
+    if os.getuid() == 0:
+        os.chown(socket, -1, 54321)
+    code, _, err = run(*flags)
+    group = systemd.installed_unit().docker_group
+    assert code == 0 and group and f"the group {group}" in err
 
 
 def test_a_foreign_unit_is_neither_replaced_nor_removed(system, tmp_path):
     system.fragment = tmp_path / "packaged.service"
-    for path in (system.fragment, install.UNIT_FILE):
+    for path in (system.fragment, systemd.UNIT_FILE):
         path.write_text("[Unit]\n")
         assert f"{path} was not written by install" in refusal("-init")
         assert f"{path} was not written by install" in refusal("-remove", own=())
@@ -224,6 +216,6 @@ def test_a_removal_keeps_the_data_and_can_be_repeated(system):
     run()
     install.DATA.mkdir()
     assert run("-remove", "-dry-run", own=())[0] == 0
-    assert install.UNIT_FILE.exists()
+    assert systemd.UNIT_FILE.exists()
     assert [run("-remove", own=())[1].split()[0] for _ in range(2)] == ["Removed", "Nothing"]
-    assert (system.state, install.UNIT_FILE.exists(), install.DATA.exists()) == ("inactive dead", False, True)
+    assert (system.state, systemd.UNIT_FILE.exists(), install.DATA.exists()) == ("inactive dead", False, True)

@@ -1,0 +1,55 @@
+"""What the service needs for `-register-containers`: access to Docker's socket, and a token."""
+
+from __future__ import annotations
+
+import grp
+import stat
+from pathlib import Path
+
+from pyconsul_agent.agent.token_file import kept_tokens
+from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.base import Files
+from pyconsul_agent.errors import ConfigError
+
+SOCKET = Path("/var/run/docker.sock")
+REFUSAL = "Error: -register-containers would register nothing"
+
+
+def docker_group(options: Options, files: Files) -> str:
+    """Return the group that the service must join; "" if it needs none. Raises Failure if it could not register."""
+    if not options.register_containers:
+        return ""
+    _require_token(options, files)
+    if "DOCKER_HOST=" in systemd.shown("Environment"):
+        return ""
+    try:
+        status = SOCKET.stat()
+    except OSError as error:
+        advice = f"start Docker, or set DOCKER_HOST with `systemctl edit {systemd.NAME}`"
+        raise Failure(f"{REFUSAL}: {SOCKET}: {error.strerror}; {advice}") from None
+    if status.st_mode & stat.S_IWOTH:
+        return ""
+    if status.st_gid == 0 or not status.st_mode & stat.S_IWGRP:
+        raise Failure(f"{REFUSAL}: only root may use {SOCKET}; create the group docker, and restart Docker")
+    try:
+        return grp.getgrgid(status.st_gid).gr_name
+    except KeyError:
+        return str(status.st_gid)
+
+
+def _require_token(options: Options, files: Files) -> None:
+    if not options.acl.enabled or options.acl.default_policy != "deny":
+        return
+    tokens = options.acl.tokens
+    if tokens.config_file_service_registration or tokens.default:
+        return
+    with failing("Error", ConfigError):
+        persisted = kept_tokens(files, options.data_dir) if options.acl.enable_token_persistence else {}
+    if "registration" in persisted or "default" in persisted:
+        return
+    raise Failure(
+        f"{REFUSAL}: ACLs deny it. Put a token with service:write into /etc/pyconsul.d as "
+        "acl.tokens.config_file_service_registration. For a new cluster, install without this flag first"
+    )

@@ -1,0 +1,142 @@
+"""Moves the service to another release: validates, waits for a safe moment, restarts, and undoes a failed start."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any
+
+from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.app.preflight import judge
+from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.commands import agent, install
+from pyconsul_agent.cli.commands.install_outcome import operator_client, report
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.flags import UsageError, parse
+from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.errors import ConfigError
+
+POLL_S = 1.0
+REDUNDANT_VOTERS_MIN = 3
+"""Fewer voters lose their quorum at any restart, so waiting would not help."""
+
+
+def switch(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
+    """Make `program` the service's release, and return the exit code. Raises Failure and OSError."""
+    earlier = systemd.installed_unit()
+    if earlier is None:
+        raise Failure("Error: this machine has no service: `pyconsul install` makes one")
+    options = _validated(context, earlier.flags)
+    install.require_runnable(program)
+    unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
+    if options.enrolled is not None and not releases.has_upgrade_command(program, environ):
+        unit = dataclasses.replace(unit, pinned_flags=tuple(_remembered_flags(context, options)))
+    if options.server and systemd.state().is_running:
+        _prepare_server(context, options)
+
+    # The way back is stored first: once the unit is written, a reboot would complete the switch.
+    previous_before = releases.previous()
+    if not context.on("rollback"):
+        _store_previous(context, earlier.program)
+    try:
+        with install.interruptible():
+            outcome = install.replace_unit(context, options, unit)
+    except Failure as failure:
+        raise Failure(f"{failure}\nThe service stays on {releases.version_of(earlier.program)}.") from None
+    finally:
+        if systemd.installed_unit() == unit:
+            releases.link_commands(releases.environment_of(program), releases.environment_of(earlier.program))
+        else:
+            _store_previous(context, previous_before)
+
+    context.say(f"Switched from {releases.version_of(earlier.program)} to {releases.version_of(program)}.")
+    if outcome is None:
+        context.say(f"The service was not running: `systemctl start {systemd.NAME}` starts it.")
+        return 0
+    code = report(context, options, outcome, has_founded=False)
+    if code and not context.on("rollback"):
+        context.complain(f"To return to the earlier release: sudo {systemd.NAME} upgrade -rollback")
+    return code
+
+
+def _validated(context: Context, flags: Sequence[str]) -> Options:
+    """Return the service's options as this release reads them. Raises Failure."""
+    with failing("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
+        given, _ = parse(agent.FLAGS, flags)
+        options = agent.options_of(agent.sources_of(given, {}), context.make_env())
+        judge(options, {})
+    return options
+
+
+def _remembered_flags(context: Context, options: Options) -> Iterator[str]:
+    """Yield the flags for what release 0.3.0 does not take from the enrollment."""
+    yield f"-node={options.node_name}"
+    yield f"-datacenter={options.datacenter}"
+    yield f"-domain={options.domain}"
+    addresses = context.make_env().interfaces.addresses()
+    if options.resolved.bind == options.resolved.advertise:
+        yield f"-bind={options.resolved.bind}"
+    elif sum(not each.is_loopback and ":" not in each.ip for each in addresses) > 1:
+        yield f"-advertise={options.resolved.advertise}"
+
+
+def _store_previous(context: Context, program: Sequence[str]) -> None:
+    path = str(releases.RELEASES / releases.PREVIOUS_FILE)
+    context.make_env().files.write_atomic(path, json.dumps(list(program)).encode(), mode=0o644)
+
+
+def _prepare_server(context: Context, options: Options) -> None:
+    """Wait until the cluster can do without this server, and hand leadership over. Raises Failure."""
+    api = operator_client(context, options)
+    deadline = time.monotonic() + install.wait_s(context)
+    has_spoken = False
+    while True:
+        try:
+            servers = json.loads(_health(api))["Servers"]
+            obstacle = quorum_obstacle(servers, options.node_name)
+        except APIError as error:
+            servers, obstacle = [], f"the health of the servers is unknown: {error}"
+            if error.status == HTTPStatus.FORBIDDEN:
+                obstacle += "; set CONSUL_HTTP_TOKEN_FILE to a token with operator:write"
+                deadline = 0.0
+        if not obstacle or context.on("force"):
+            break
+        if time.monotonic() >= deadline:
+            raise Failure(f"Error: nothing was changed, because {obstacle}. -force restarts this server anyway")
+        if not has_spoken:
+            context.err.write(f"Waiting up to {context.text('wait')}: {obstacle}\n")
+            has_spoken = True
+        time.sleep(POLL_S)
+    voters = [server for server in servers if server["Voter"] and server["Healthy"]]
+    if len(voters) > 1 and any(server["Leader"] and server["Name"] == options.node_name for server in voters):
+        try:
+            api.json(call(Operator.transfer_leadership))
+        except APIError as error:
+            context.err.write(f"Leadership was not transferred, so the restart causes an election: {error}\n")
+
+
+def _health(api: API) -> bytes:
+    """Return autopilot's report, which has the status 429 while any server is unhealthy. Raises APIError."""
+    reply = api.reply(call(Operator.health))
+    if reply.status not in (HTTPStatus.OK, HTTPStatus.TOO_MANY_REQUESTS) or not reply.body.startswith(b"{"):
+        raise APIError(reply.body.decode(errors="replace").strip(), reply.status)
+    return reply.body
+
+
+def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> str:
+    """Return why the server `name` must not be stopped now; "" if it may be."""
+    if not servers:
+        return "the leader has not examined the servers yet"
+    voters = [server for server in servers if server["Voter"]]
+    others = [server for server in voters if server["Name"] != name]
+    if len(voters) < REDUNDANT_VOTERS_MIN or len(others) == len(voters):
+        return ""
+    unhealthy = sorted(server["Name"] for server in others if not server["Healthy"])
+    if len(others) - len(unhealthy) > len(voters) // 2:
+        return ""
+    return f"the cluster has no quorum without this server while these are unhealthy: {', '.join(unhealthy)}"

@@ -1,0 +1,125 @@
+"""`upgrade`: installs a release next to the running one, and lets `install_switch` move the service to it.
+
+Until that switch it needs only the standard library, because `scripts/install` runs it from a bare checkout.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.flags import Flag
+
+FOREIGN_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
+"""They would make a new release run other code than its own."""
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Upgrade this machine, or roll it back."""
+    if os.geteuid() != 0:
+        raise Failure("Error: upgrade needs root: repeat it with sudo")
+    with failing("Error", OSError):
+        if context.text("switch-to"):  # the caller holds the lock
+            return _switch(context, releases.program_of(Path(context.text("switch-to"))))
+        if context.on("rollback"):
+            if arguments or context.several("with"):
+                raise Failure("Error: -rollback takes no source and no -with")
+            with releases.locked():
+                return _roll_back(context)
+        if len(arguments) != 1:
+            return context.misused("One source is needed, or -rollback")
+        requirements = [_local(arguments[0]), *context.several("with")]
+        with releases.locked():
+            return _upgrade(context, requirements)
+
+
+def _local(source: str) -> str:
+    """Return the source as an absolute path, which pip cannot mistake for a name in its index. Raises Failure."""
+    path, bracket, extras = source.partition("[")
+    if os.path.exists(source):
+        return os.path.abspath(source)
+    if not os.path.exists(path):
+        raise Failure(f"Error: {path} does not exist: name a checkout, a wheel or a source archive")
+    return f"{os.path.abspath(path)}{bracket}{extras}"
+
+
+def _active() -> Path | None:
+    """Return the environment of the service, or else that of the command. Raises Failure."""
+    unit = systemd.installed_unit()
+    return releases.environment_of(unit.program) if unit else releases.linked()
+
+
+def _environ(context: Context) -> Mapping[str, str]:
+    return {name: value for name, value in context.environ.items() if name not in FOREIGN_VARIABLES}
+
+
+def _upgrade(context: Context, requirements: Sequence[str]) -> int:
+    active = _active()
+    context.err.write(f"Installing {requirements[0]}\n")
+    release = releases.build(requirements, active, _environ(context))
+    try:
+        return _activate(context, release, active)
+    finally:
+        if _active() == release:
+            releases.prune(release)
+        else:
+            releases.discard(release)
+
+
+def _activate(context: Context, release: Path, active: Path | None) -> int:
+    program = releases.program_of(release)
+    if active is not None and releases.is_same(release, active):
+        releases.link_commands(active, active)
+        context.say(f"Nothing to do: {releases.version_of(releases.program_of(active))} is the same release.")
+        return 0
+    if systemd.installed_unit() is None:
+        releases.link_commands(release, active)
+        if releases.linked() != release:
+            raise Failure(f"Error: {releases.COMMAND} belongs to another installation: remove that one, and repeat")
+        context.say(f"Installed {releases.version_of(program)}. `sudo pyconsul install` makes it a service.")
+        return 0
+    if not releases.has_upgrade_command(program, _environ(context)):
+        return _switch(context, program)
+    # The new release validates the configuration by its own rules, and writes its own unit.
+    flags = [f"-switch-to={release}", f"-wait={context.text('wait')}", f"-force={context.on('force')}"]
+    with subprocess.Popen([*program, "upgrade", *flags], env=_environ(context)) as child:  # noqa: S603 - just built
+        try:
+            return 1 if child.wait() else 0
+        except KeyboardInterrupt:
+            child.wait()  # it got the interrupt too, and may be restoring the earlier release
+            raise
+
+
+def _roll_back(context: Context) -> int:
+    program = releases.previous()
+    if not program or releases.environment_of(program) == _active():
+        raise Failure("Error: there is no upgrade to roll back. To install an older release, name it as the source")
+    return _switch(context, program)
+
+
+def _switch(context: Context, program: Sequence[str]) -> int:
+    from pyconsul_agent.cli.commands.install_switch import switch
+
+    return switch(context, program, _environ(context))
+
+
+UPGRADE = Command(
+    "consul upgrade [options] SOURCE",
+    f"Installs a checkout, wheel or source archive below {releases.RELEASES}, and restarts the service of `install` "
+    "with it. The agent does not leave its cluster, and a server waits until the others have a quorum without it. "
+    "If the new release does not start, the earlier one is restored. It needs root.",
+    run,
+    (
+        Flag("force", "bool", "Restart a server even if the other servers have no quorum without it."),
+        Flag("rollback", "bool", "Return to the release before the last upgrade. It takes no SOURCE."),
+        Flag("wait", "duration", "How long to wait for the cluster, before the restart and again after it.", "2m"),
+        Flag("with", "strings", "Another package for pip to install. May be given several times."),
+        Flag("switch-to", "string", "", hidden=True),
+    ),
+    flags_follow=True,
+)

@@ -1,0 +1,208 @@
+"""The installed copies of the program. Each has a virtual environment of its own, which never changes once it is built.
+
+This module needs only the standard library, so that `scripts/install` can use it from a bare checkout.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import shutil
+import stat
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from importlib import metadata
+from pathlib import Path
+
+from pyconsul_agent.cli.failures import Failure
+
+HOME = Path("/opt/pyconsul")
+RELEASES = HOME / "releases"
+PREVIOUS_FILE = "previous.json"
+"""In RELEASES: the command of the release to which a rollback returns."""
+COMMAND = Path("/usr/bin/pyconsul")
+"""On the Red Hat family, sudo does not search /usr/local/bin."""
+OTHER_COMMANDS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
+"""Links that follow the active release if the operator has made them."""
+DISTRIBUTION = "pyconsul-agent"
+TOOLS = ("pip", "setuptools", "wheel")
+OF_EXTRAS = ("botocore", "pyyaml")
+"""What the agent's own extras install. pip does not mark these as requested."""
+ERROR_LINES = 8
+
+
+@contextmanager
+def locked() -> Iterator[None]:
+    """Keep other upgrades of this machine out. Raises Failure if one is running, and OSError."""
+    RELEASES.mkdir(parents=True, exist_ok=True)
+    for directory in (RELEASES.parent, RELEASES):
+        _let_all_read(directory)
+    with open(os.open(RELEASES / "lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Failure("Error: another upgrade is running on this machine: wait for it") from None
+        yield
+
+
+def program_of(release: Path) -> list[str]:
+    """Return the command that runs a release."""
+    return [str(release / "bin" / "pyconsul")]
+
+
+def environment_of(program: Sequence[str]) -> Path:
+    """Return the directory in whose `bin` a program is."""
+    return Path(program[0]).parent.parent
+
+
+def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str, str]) -> Path:
+    """Install into a new directory, with the packages that the operator has added to `active`. Raises Failure."""
+    release = RELEASES / str(max(map(_number, _releases()), default=0) + 1)
+    python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
+    pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+    try:
+        _run([str(python), "-I", "-m", "venv", str(release)], environ, f"{python} cannot make a virtual environment")
+        _run([*pip, *requirements], environ, "pip cannot install the new release")
+        if DISTRIBUTION not in _distributions(release):
+            raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
+        if added := _added_packages(active, release):
+            _run([*pip, *added], environ, f"pip cannot install {', '.join(added)} again; name a source with -with")
+        os.sync()  # a unit must never name files that a power cut can take away
+    except BaseException:
+        discard(release)
+        raise
+    return release
+
+
+def _run(command: Sequence[str], environ: Mapping[str, str], failed: str) -> None:
+    done = subprocess.run(  # noqa: S603 - Python and pip
+        command, env=environ, umask=0o022, input="", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+    )
+    if done.returncode:
+        last_lines = done.stdout.strip().splitlines()[-ERROR_LINES:]
+        raise Failure("\n".join([f"Error: {failed}. Nothing was changed.", *last_lines]))
+
+
+def _distributions(environment: Path) -> dict[str, metadata.Distribution]:
+    """Return the packages of a virtual environment by their normalized names; none for a system-wide installation."""
+    if not (environment / "pyvenv.cfg").exists():
+        return {}
+    paths = [str(path) for path in environment.glob("lib/python*/site-packages")]
+    return {re.sub(r"[-_.]+", "-", each.name).lower(): each for each in metadata.distributions(path=paths) if each.name}
+
+
+def _added_packages(active: Path | None, release: Path) -> list[str]:
+    """Return what was installed on purpose next to the active release, as for Python checks, and the new one lacks."""
+    if active is None:
+        return []
+    present = {*TOOLS, *_distributions(release)}
+    return [
+        f"{name}=={each.version}"
+        for name, each in sorted(_distributions(active).items())
+        if name not in present and (name in OF_EXTRAS or each.read_text("REQUESTED") is not None)
+    ]
+
+
+def version_of(program: Sequence[str]) -> str:
+    """Return a release's version and place, for messages."""
+    environment = environment_of(program)
+    found = _distributions(environment).get(DISTRIBUTION)
+    return f"pyconsul {found.version} in {environment}" if found else f"pyconsul in {environment}"
+
+
+def is_same(one: Path, other: Path) -> bool:
+    """Whether two environments have the same Python, the same versions of all packages, and the same pyconsul files."""
+    return _contents(one) == _contents(other)
+
+
+def _contents(environment: Path) -> set[str]:
+    contents = {str((environment / "bin" / "python").resolve())}
+    contents.update(path.name for path in environment.glob("lib/python*"))
+    for name, each in _distributions(environment).items():
+        if name not in TOOLS:
+            contents.add(f"{name}=={each.version}")
+        if name == DISTRIBUTION:
+            own_files = [file for file in each.files or () if file.parts[0] == "pyconsul_agent"]
+            contents.update(f"{file} {file.hash.value}" for file in own_files if file.hash)
+    return contents
+
+
+def has_upgrade_command(program: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Whether a release is later than 0.3.0."""
+    done = subprocess.run([*program, "upgrade", "-help"], env=environ, capture_output=True)  # noqa: S603 - a release
+    return done.returncode == 0
+
+
+def previous() -> list[str]:
+    """Return the command of the release before the last upgrade; empty if there is none."""
+    try:
+        return [str(word) for word in json.loads((RELEASES / PREVIOUS_FILE).read_bytes())]
+    except (OSError, ValueError, TypeError):
+        return []
+
+
+def linked() -> Path | None:
+    """Return the environment to which the command `pyconsul` leads, if that is one of ours."""
+    for link in (COMMAND, OTHER_COMMANDS[0]):
+        if link.is_symlink() and link.resolve().is_relative_to(HOME.resolve()):
+            return environment_of([str(link.resolve())])
+    return None
+
+
+def link_commands(environment: Path, earlier: Path | None) -> None:
+    """Point the commands to a release. Those that lead to another program stay. Raises OSError."""
+    ours = [HOME.resolve(), *([earlier / "bin"] if earlier else [])]
+    for link in (COMMAND, *OTHER_COMMANDS):
+        target = environment / "bin" / link.name
+        is_ours = link.is_symlink() and any(link.resolve().is_relative_to(each) for each in ours)
+        is_missing = link == COMMAND and not os.path.lexists(link)
+        if (is_ours or is_missing) and target.exists():
+            temporary = link.with_name(f".{link.name}.new")
+            temporary.unlink(missing_ok=True)
+            temporary.symlink_to(target)
+            temporary.replace(link)
+
+
+def discard(release: Path) -> None:
+    """Delete a release, if it is there."""
+    with suppress(FileNotFoundError):
+        shutil.rmtree(release)
+
+
+def prune(active: Path) -> None:
+    """Delete all releases but the active one, the previous one, and those from which a process was started."""
+    kept = {active, *([environment_of(previous())] if previous() else [])}
+    command_lines = b""
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):  # the process has exited
+            command_lines += path.read_bytes()
+    for release in _releases():
+        if release not in kept and os.fsencode(f"{release}/") not in command_lines:
+            discard(release)
+
+
+def _releases() -> list[Path]:
+    return [path for path in RELEASES.iterdir() if path.name.isdecimal()]
+
+
+def _number(release: Path) -> int:
+    return int(release.name)
+
+
+def make_readable(environment: Path) -> None:
+    """Undo the effect of a strict umask on an installation below HOME. Raises OSError."""
+    if environment.is_relative_to(HOME):
+        parents = [parent for parent in environment.parents if parent.is_relative_to(HOME)]
+        for path in (*parents, environment, *environment.rglob("*")):
+            _let_all_read(path)
+
+
+def _let_all_read(path: Path) -> None:
+    mode = path.lstat().st_mode
+    wanted = mode | (0o555 if mode & stat.S_IXUSR else 0o444)
+    if wanted != mode and not stat.S_ISLNK(mode):
+        path.chmod(stat.S_IMODE(wanted))

@@ -1,0 +1,87 @@
+"""A stand-in for systemd, for the tests of `install` and `upgrade`."""
+
+import io
+import os
+import pwd
+import stat
+from types import SimpleNamespace
+
+from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli.commands import install, install_outcome
+from pyconsul_agent.cli.commands.troubleshoot import Outcome, Seen
+from pyconsul_agent.cli.main import main
+from pyconsul_agent.structs.enrollment import Authority, Grant, Identity, Trust
+from pyconsul_agent.wire.enrollment import encode_identity
+
+PROGRAM = "/opt/pyconsul/bin/pyconsul"
+SEEN = Seen("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
+
+
+class System:
+    """`systemctl` and `journalctl`. A start leads to `after_start`, and notes what the service could read then."""
+
+    def __init__(self):
+        self.state, self.after_start = "inactive dead", "active running"
+        self.log, self.fragment, self.starts, self.signals = "", "", [], []
+        self.overriding_program = ""
+        self.outcome = Outcome(SEEN, [], [{"Severity": "warning"}])
+
+    def __call__(self, program, verb, *more):
+        if verb in ("stop", "disable"):
+            self.state = "inactive dead"
+        elif verb == "restart":
+            self.state = self.after_start
+            files = {path.name: (path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()}
+            self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
+        elif "--property=ExecStart" in more:
+            return f"{{ path={self.overriding_program or systemd.installed_unit().program[0]} ; }}"
+        elif verb == "show" and "--value" not in more:
+            active, sub = self.state.split()
+            pid = 0 if active == "inactive" else 7
+            state = f"FragmentPath={self.fragment}\nActiveState={active}\nSubState={sub}\n"
+            return f"{state}MainPID={pid}\nInvocationID={len(self.starts)}\n"
+        return self.log if program == "journalctl" else ""
+
+
+def handed():
+    return list(install.HANDED.glob("*"))
+
+
+def fake_system(tmp_path, monkeypatch):
+    """Move every path of the commands below `tmp_path`, and replace every call of the system."""
+    made = System()
+    paths = {install: ("DATA", "CONFIG", "DROP_IN", "HANDED"), systemd: ("UNIT_FILE",), releases: ("HOME", "COMMAND")}
+    for module, names in paths.items():
+        for name in names:
+            path = tmp_path / name / getattr(module, name).name
+            path.parent.mkdir()
+            monkeypatch.setattr(module, name, path)
+    monkeypatch.setattr(releases, "RELEASES", releases.HOME / "releases")
+    monkeypatch.setattr(releases, "OTHER_COMMANDS", (tmp_path / "pyconsul",))
+    monkeypatch.setattr(systemd, "BOOTED", tmp_path)
+    monkeypatch.setattr(install, "call", made)
+    monkeypatch.setattr(systemd, "call", made)
+    monkeypatch.setattr(install, "examined", lambda *_: made.outcome)
+    monkeypatch.setattr(install, "_program", lambda: [PROGRAM])
+    monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
+    monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "kill", lambda pid, number: made.signals.append(number))
+    monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_gid=os.getgid()))
+    return made
+
+
+def enroll(role):
+    """Give the data directory the enrollment of a machine n1."""
+    trust = Trust(datacenter="dc1", domain="consul", authorities=(Authority(),), gossip_keys=("00" * 32,))
+    install.DATA.mkdir(exist_ok=True)
+    (install.DATA / "enrollment.json").write_bytes(
+        encode_identity(Identity(name="n1", grant=Grant(role=role, trust=trust)))[0]
+    )
+
+
+def command(*words, environ=None):
+    """Run a command, and return its exit code and both outputs."""
+    out, err = io.StringIO(), io.StringIO()
+    code = main(list(words), out=out, err=err, stdin=io.BytesIO(), environ=environ or {})
+    return code, out.getvalue(), err.getvalue()

@@ -1,0 +1,194 @@
+"""`upgrade` against stand-ins for systemd and pip. tests/integration/test_machine_changes.py has the real ones."""
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli.commands import install, install_switch
+from tests.support.processes import ROOT
+from tests.unit.cli.systemd_support import command, enroll, fake_system
+
+
+def add_package(environment, name, version, *, is_requested=True):
+    info = environment / f"lib/python3.11/site-packages/{name}-{version}.dist-info"
+    info.mkdir(parents=True)
+    (info / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    if is_requested:
+        (info / "REQUESTED").touch()
+
+
+def make_environment(path):
+    (path / "bin").mkdir(parents=True)
+    (path / "bin/python").symlink_to(sys.executable)
+    (path / "bin/pyconsul").touch()
+    (path / "pyvenv.cfg").touch()
+
+
+def fake_pip(words, environ, failed):
+    """A source is a file that is named after its version."""
+    if "venv" in words:
+        make_environment(Path(words[-1]))
+        return
+    for wanted in words[words.index("--disable-pip-version-check") + 1 :]:
+        name, version = wanted.split("==") if "==" in wanted else ("pyconsul_agent", Path(wanted).name)
+        add_package(releases.environment_of(words), name, version)
+
+
+@pytest.fixture
+def system(tmp_path, monkeypatch):
+    """A client of release 1, installed in /opt/pyconsul itself. No release has `upgrade`, so this process switches."""
+    made = fake_system(tmp_path, monkeypatch)
+    monkeypatch.setattr(releases, "_run", fake_pip)
+    monkeypatch.setattr(releases, "has_upgrade_command", lambda *_: False)
+    monkeypatch.setattr("os.sync", lambda: None)
+    monkeypatch.setattr(install, "_program", lambda: releases.program_of(releases.HOME))
+    monkeypatch.chdir(tmp_path)
+    for version in "234":
+        Path(version).touch()
+    make_environment(releases.HOME)
+    add_package(releases.HOME, "pyconsul_agent", "1")
+    releases.OTHER_COMMANDS[0].symlink_to(releases.HOME / "bin/pyconsul")
+    assert command("install", "-bind=10.0.0.9", "-node-meta=a:b c")[0] == 0
+    return made
+
+
+def active():
+    """Return the version that the unit runs, to which all commands must lead too."""
+    program = systemd.installed_unit().program
+    assert releases.OTHER_COMMANDS[0].resolve() == Path(program[0])
+    return releases.version_of(program).split()[1]
+
+
+def kept():
+    return sorted(path.name for path in releases.RELEASES.iterdir() if path.is_dir())
+
+
+def test_an_upgrade_keeps_the_flags_and_restarts_without_a_leave(system):
+    flags = systemd.installed_unit().flags
+    assert command("upgrade", "2")[0] == 0
+    assert (active(), systemd.installed_unit().flags, system.signals) == ("2", flags, [signal.SIGUSR2])
+    assert releases.COMMAND.resolve() == releases.RELEASES / "1/bin/pyconsul"
+
+
+def test_a_repeated_upgrade_or_rollback_changes_nothing(system):
+    command("upgrade", "2")
+    assert command("upgrade", "2")[1].startswith("Nothing to do")
+    assert (len(system.starts), kept()) == (2, ["1"])
+    assert [command("upgrade", "-rollback")[0] for _ in range(2)] == [0, 1]
+    assert (active(), len(system.starts)) == ("1", 3)
+
+
+def test_only_the_active_and_the_previous_release_are_kept(system):
+    for version in "234":
+        command("upgrade", version)
+    assert kept() == ["2", "3"]
+    command("upgrade", "-rollback")
+    assert active() == "3"
+
+
+def test_packages_that_the_operator_added_move_to_the_new_release(system):
+    add_package(releases.HOME, "redis", "5")
+    add_package(releases.HOME, "botocore", "1.40", is_requested=False)
+    add_package(releases.HOME, "obsolete", "1", is_requested=False)
+    command("upgrade", "2")
+    names = sorted(path.name.split("-")[0] for path in releases.RELEASES.glob("1/lib/*/*/*"))
+    assert names == ["botocore", "pyconsul_agent", "redis"]
+
+
+def test_a_release_that_does_not_start_is_undone_and_the_way_back_stays(system):
+    command("upgrade", "2")
+    system.after_start, system.log = "activating auto-restart", "==> it is broken\n"
+    code, _, err = command("upgrade", "3")
+    assert (code, active(), kept(), len(system.starts)) == (1, "2", ["1"], 4)
+    assert "it is broken\nThe service stays on pyconsul 2" in err
+    assert releases.previous() == releases.program_of(releases.HOME)
+
+
+@pytest.mark.parametrize("cause", ["invalid config key", "overrides ExecStart", "does not exist", "another upgrade"])
+def test_a_refused_upgrade_restarts_nothing(system, cause):
+    before = systemd.installed_text()
+    if cause == "invalid config key":
+        (install.CONFIG / "wrong.hcl").write_text("no_such_key = 1")
+    elif cause == "overrides ExecStart":
+        system.overriding_program = "/other"
+    if cause == "another upgrade":
+        with releases.locked():
+            code, _, err = command("upgrade", "2")
+    else:
+        code, _, err = command("upgrade", "missing" if cause == "does not exist" else "2")
+    assert code == 1 and cause in err
+    assert (systemd.installed_text(), len(system.starts)) == (before, 1)
+
+
+def test_a_stopped_service_stays_stopped(system):
+    system.state = "inactive dead"
+    assert "was not running" in command("upgrade", "2")[1]
+    assert (active(), system.state) == ("2", "inactive dead")
+
+
+def test_release_0_3_0_is_given_what_it_does_not_remember(system):
+    enroll("client")
+    flags = systemd.installed_unit().flags
+    for version in "23":
+        command("upgrade", version)
+    unit = systemd.installed_unit()
+    assert (unit.flags, unit.pinned_flags) == (
+        flags,
+        ("-node=n1", "-datacenter=dc1", "-domain=consul.", "-bind=10.0.0.9"),
+    )
+
+
+def servers(health):
+    """One letter for each server from n1 on: L leads, h is healthy, u is unhealthy, n has no vote."""
+    return [
+        {"Name": f"n{number}", "Leader": letter == "L", "Voter": letter != "n", "Healthy": letter != "u"}
+        for number, letter in enumerate(health, 1)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("health", "may_stop"),
+    [
+        ("L", True),
+        ("hL", True),
+        ("hLh", True),
+        ("uLh", True),
+        ("hLu", False),
+        ("hLun", False),
+        ("nLhu", True),
+        ("hLhhu", True),
+        ("hLhu", False),
+        ("", False),
+    ],
+)
+def test_a_server_may_stop_if_the_others_have_a_quorum(health, may_stop):
+    assert (install_switch.quorum_obstacle(servers(health), "n1") == "") == may_stop
+
+
+def test_a_leader_waits_for_a_quorum_of_the_others_and_hands_leadership_over(system, monkeypatch):
+    enroll("server")
+    health, requests = ["Lhu"], []
+    api = SimpleNamespace(
+        reply=lambda _: SimpleNamespace(status=429, body=json.dumps({"Servers": servers(health[0])}).encode()),
+        json=requests.append,
+    )
+    monkeypatch.setattr(install_switch, "operator_client", lambda *_: api)
+    assert "unhealthy: n3. -force" in command("upgrade", "-wait=0s", "2")[2]
+    assert (active(), requests) == ("1", [])
+    assert command("upgrade", "-force", "2")[0] == 0
+    health[0] = "hLh"
+    assert command("upgrade", "3")[0] == 0
+    assert [request.path.rpartition("/")[2] for request in requests] == ["transfer-leader"]
+
+
+def test_the_command_runs_from_a_checkout_without_any_package():
+    done = subprocess.run(
+        [sys.executable, "-S", "-m", "pyconsul_agent", "upgrade", "-help"], cwd=ROOT, capture_output=True
+    )
+    assert done.returncode == 0, done.stderr
