@@ -1,0 +1,199 @@
+"""Under a real systemd and under load, a cluster that release 0.3.0 installed is upgraded, changed and rolled back.
+
+The tests share three servers and a client, and build on each other in their order. `-s` shows the figures.
+"""
+
+import json
+import time
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.integration.machines_support import CHECKOUT, machines
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+ADMIN = "CONSUL_HTTP_TOKEN_FILE=/var/lib/pyconsul/admin.token"
+LOAD_LOG = "var/log/load.jsonl"
+LOAD_UNIT = f"""[Service]
+ExecStart=/usr/bin/python3 /srv/machine_load.py {{token}}
+StandardOutput=append:/{LOAD_LOG}
+[Install]
+WantedBy=multi-user.target
+"""
+WEB = {"Service": {"Name": "web", "Port": 8080, "Check": {"TCP": "127.0.0.1:8080", "Interval": "10s"}}}
+AFTERMATH_S = 8.0
+"""A change is watched for this much longer: gossip takes seconds to declare a machine failed."""
+SETTLE_S = 180.0
+
+
+class Site:
+    """The servers m1 to m3 and the client m4, of which m2 and m4 have the service `web`. m5 is off."""
+
+    def __init__(self, all_machines):
+        *self.members, self.spare = all_machines
+        self.first, second, self.third, self.client = self.members
+        printed = self.first.ok("sudo pyconsul install -init").splitlines()
+        for machine, line in ((second, printed[1]), (self.third, printed[1]), (self.client, printed[2])):
+            machine.ok(line.partition(":")[2])
+        token = self.first.ok("cat /var/lib/pyconsul/admin.token")
+        for machine in self.members:
+            machine.write("/srv/machine_load.py", Path(__file__).with_name("machine_load.py").read_text())
+            machine.write("/etc/systemd/system/load.service", LOAD_UNIT.format(token=token))
+            machine.ok("systemctl enable --now load")
+        for machine in (second, self.client):
+            machine.write("/srv/web.json", json.dumps(WEB))
+            machine.ok(f"pyconsul services register -token {token} /srv/web.json")
+        self.instances = [second.address, self.client.address]
+        self.until_well()
+
+    def until_well(self):
+        """Wait until three servers vote, every machine has its own address, and each finds both instances."""
+
+        def voters():
+            return self.first.run(f"{ADMIN} pyconsul operator raft list-peers").stdout.count("true")
+
+        def latest_lookups():
+            return [[line["result"] for line in results(each, "lookup")[-1:]] for each in self.members]
+
+        wait_for(lambda: voters() == 3, "three voters", timeout_s=SETTLE_S, every_s=2)
+        wait_for(lambda: latest_lookups() == [[self.instances]] * 4, "DNS", timeout_s=SETTLE_S, detail=latest_lookups)
+        self.first.ok("pyconsul troubleshoot -wait 120s")
+        rows = [row.split() for row in self.first.ok(f"{ADMIN} pyconsul catalog nodes").splitlines()[1:]]
+        assert [(row[0], row[2]) for row in rows] == [(each.name, each.address) for each in self.members]
+
+    @contextmanager
+    def unnoticed(self, what, changed):
+        """Within it, no lookup at another machine fails or lacks an instance, and no acknowledged write is lost."""
+        began = time.time()
+        yield
+        took_s = time.time() - began
+        time.sleep(AFTERMATH_S)
+        self.until_well()
+        others = [each for each in self.members if each is not changed]
+        lookups = [line for each in others for line in results(each, "lookup", began)]
+        writes = [line for each in others for line in results(each, "write", began)]
+        bad_lookups = Counter(
+            str(each["error"] or each["result"]) for each in lookups if each["result"] != self.instances
+        )
+        bad_writes = Counter(each["error"] for each in writes if each["error"])
+        own = [each for each in results(changed, "lookup", began) if each["result"] != self.instances]
+        away_s = own[-1]["ended"] - own[0]["began"] if own else 0.0
+        print(
+            f"\n{what}, {changed.name}: {took_s:.0f} s;"
+            f" {len(lookups)} lookups, {bad_lookups.total()} failed, slowest {slowest_s(lookups):.1f} s;"
+            f" {len(writes)} writes, {bad_writes.total()} failed, slowest {slowest_s(writes):.1f} s;"
+            f" its own DNS was away for {away_s:.1f} s"
+        )
+        assert not bad_lookups
+        assert bad_writes.total() <= len(others), f"only a write that is under way at a stop may fail: {bad_writes}"
+        stored = self.first.ok(f"{ADMIN} pyconsul kv get -keys load/").split()
+        assert {each["result"] for each in writes if not each["error"]} <= set(stored)
+
+
+def results(machine, kind, since=0.0):
+    """Return what the machine's application has logged."""
+    path = machine.root / LOAD_LOG
+    whole_lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [line for line in map(json.loads, whole_lines) if line["kind"] == kind and line["ended"] >= since]
+
+
+def slowest_s(lines):
+    return max(line["ended"] - line["began"] for line in lines)
+
+
+def program(machine):
+    """Return the script that the machine's agent runs, to which the command must lead too."""
+    running = machine.ok(f"cat /proc/{machine.shown('MainPID')}/cmdline").split("\0")[1]
+    assert machine.ok("sudo sh -c 'realpath $(command -v pyconsul)'") == running
+    return running
+
+
+def files_of_the_first_release(machine):
+    return machine.ok("cd /opt/pyconsul && find bin lib -printf '%p %s %T@\\n' | sort | sha256sum")
+
+
+@pytest.fixture(scope="module")
+def site():
+    with machines(5, is_released=True, booted=4) as all_machines:
+        yield Site(all_machines)
+
+
+def test_an_upgrade_from_0_3_0_is_one_command_that_no_other_machine_notices(site):
+    for machine in site.members:
+        before = files_of_the_first_release(machine)
+        with site.unnoticed("upgrade", machine):
+            print(machine.ok(f"umask 077; sudo {CHECKOUT}/scripts/install"))
+        assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
+        assert files_of_the_first_release(machine) == before
+
+
+def test_a_repeated_upgrade_restarts_nothing(site):
+    before = site.client.shown("MainPID")
+    assert site.client.ok(f"sudo pyconsul upgrade {CHECKOUT}").startswith("Nothing to do")
+    assert site.client.shown("MainPID") == before
+
+
+def test_a_client_with_new_bridges_restarts_with_its_address_and_its_services(site):
+    for name, address in (("docker0", "172.17.0.1/16"), ("br0", "192.168.9.1/24")):
+        site.client.ok(f"ip link add {name} up type bridge && ip address add {address} dev {name}")
+    with site.unnoticed("new bridges and a restart", site.client):
+        site.client.ok("systemctl restart pyconsul")
+
+
+def test_a_renamed_server_returns_under_its_enrolled_name(site):
+    with site.unnoticed("rename and reboot", site.third):
+        site.third.power_off()
+        site.third.write("/etc/hostname", "renamed\n")
+        site.third.boot()
+    assert site.third.ok("hostname") == "renamed"
+
+
+def test_a_server_that_boots_before_its_network_waits_for_it(site):
+    machine = site.third
+    with site.unnoticed("late network", machine):
+        machine.ok("systemctl mask systemd-networkd systemd-networkd-wait-online")
+        machine.power_off()
+        machine.boot(until="journalctl -b -u pyconsul | grep 'Waiting for the network'")
+        assert machine.shown("ActiveState") == "activating"
+        machine.ok(f"ip address add {machine.address}/24 dev host0 && ip link set host0 up")
+    assert machine.shown("NRestarts") == "0"
+
+
+def test_a_clone_takes_no_traffic_and_stays_stopped(site):
+    clone = site.spare
+    clone.copy_disk_of(site.client)
+    (clone.root / "etc/systemd/system/multi-user.target.wants/load.service").unlink()
+    with site.unnoticed("clone", clone):
+        clone.boot()
+        wait_for(lambda: clone.shown("ActiveState") == "failed", "the clone stops", timeout_s=SETTLE_S, every_s=1)
+    assert (clone.shown("ExecMainStatus"), clone.shown("NRestarts")) == ("78", "0")
+    assert "a copy of another's" in clone.ok("journalctl -u pyconsul")
+    clone.power_off()
+
+
+def test_a_server_is_not_restarted_while_the_quorum_depends_on_it(site):
+    before = site.first.shown("MainPID")
+    no_tolerance = "'^Failure Tolerance: +0'"
+    site.third.ok("systemctl stop pyconsul")
+    wait_for(
+        lambda: site.first.run(f"{ADMIN} pyconsul operator autopilot state | grep -E {no_tolerance}").stdout,
+        "autopilot misses the server",
+        timeout_s=SETTLE_S,
+        every_s=1,
+    )
+    refused = site.first.run("sudo pyconsul upgrade -rollback -wait 2s")
+    site.third.ok("systemctl start pyconsul")
+    site.until_well()
+    assert "unhealthy: m3" in refused.stderr
+    assert (refused.returncode, site.first.shown("MainPID")) == (1, before)
+
+
+def test_a_rollback_to_0_3_0_is_one_command_even_on_the_changed_machines(site):
+    for machine in reversed(site.members):
+        with site.unnoticed("rollback", machine):
+            print(machine.ok("sudo pyconsul upgrade -rollback"))
+        assert program(machine) == "/opt/pyconsul/bin/pyconsul"
