@@ -76,7 +76,10 @@ async def preload(options: Options, log: Log) -> None:
 
 def modules_of(options: Options) -> Iterator[str]:
     """Yield the names of the modules that an agent with these options can import."""
-    skipped = {*NOT_IN_AGENTS, *(name.removesuffix(".py").replace("/", ".") for name in package_files.PROGRAMS)}
+    skipped = {
+        *NOT_IN_AGENTS,
+        *(package_files.module_of(name).removeprefix(f"{ROOT}.") for name in package_files.PROGRAMS),
+    }
     if not options.server and options.enrolled is None:
         skipped.update(NOT_IN_PLAIN_CLIENTS)
     yield from _below(ROOT, skipped)

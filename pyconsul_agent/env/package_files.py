@@ -10,8 +10,14 @@ PACKAGE = Path(__file__).parents[1]
 UI = "interfaces/http/ui"
 PYTHON_WORKER = "agent/checks/python_worker.py"
 AWS_LOOKUP = "env/aws_lookup.py"
-PROGRAMS = (PYTHON_WORKER, AWS_LOOKUP)
+S3_PROGRAM = "env/s3_program.py"
+PROGRAMS = (PYTHON_WORKER, AWS_LOOKUP, S3_PROGRAM)
 """Files that the agent runs as child processes, and never imports."""
+_DEFINE_MODULE = """\
+import sys, types
+sys.modules[{name!r}] = types.ModuleType({name!r})
+exec({source!r}, vars(sys.modules[{name!r}]))
+"""
 
 
 @cache
@@ -20,12 +26,21 @@ def text(name: str) -> str:
     return (PACKAGE / name).read_text("utf-8")
 
 
-def command(program: str) -> list[str]:
-    """Return the command that runs one of `PROGRAMS` from memory.
+def command(program: str, *imported: str) -> list[str]:
+    """Return the command that runs one of `PROGRAMS` from memory, with the other programs that it imports.
 
     With `-P`, modules come from PYTHONPATH and the installation, never from the agent's working directory.
     """
-    return [sys.executable, "-P", "-c", text(program)]
+    source = text(program)
+    if imported:
+        modules = "".join(_DEFINE_MODULE.format(name=module_of(name), source=text(name)) for name in imported)
+        source = f"{modules}exec({source!r})"
+    return [sys.executable, "-P", "-c", source]
+
+
+def module_of(name: str) -> str:
+    """Return the full name of the module in a file of the package."""
+    return f"{PACKAGE.name}.{name.removesuffix('.py').replace('/', '.')}"
 
 
 def needed_by_agents() -> list[str]:

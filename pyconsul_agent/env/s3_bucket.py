@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
+from pyconsul_agent.env import package_files
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.errors import NetError
 
@@ -15,7 +15,6 @@ OPERATION_S = 120.0
 SLOWEST_BYTES_PER_S = 64 * 1024
 """A copy gets additional time for its size at this rate."""
 OUTPUT_BYTES_MAX = 1024 * 1024
-START = "import sys; sys.path.insert(0, sys.argv[1]); from pyconsul_agent.env.s3_program import main; sys.exit(main())"
 
 
 class S3Bucket:
@@ -47,7 +46,7 @@ class S3Bucket:
         request = {"operation": operation, "settings": self._settings, "arguments": arguments}
         try:
             result = await self._process.run(
-                [sys.executable, "-P", "-c", START, str(Path(__file__).parents[2])],
+                package_files.command(package_files.S3_PROGRAM, package_files.AWS_LOOKUP),
                 timeout_s=timeout_s,
                 output_bytes_max=OUTPUT_BYTES_MAX,
                 environment=dict(self._environ),

@@ -164,3 +164,7 @@ def main() -> int:
         print(cause_and_fix(error))
         return 1
     return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
