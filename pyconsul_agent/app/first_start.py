@@ -30,6 +30,7 @@ from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_p
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
+from pyconsul_agent.wire.cloud_join import is_cloud
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 
 
@@ -207,7 +208,7 @@ def _port_advice(options: Options) -> str:
     """Explain which port is dialed, if a join address names one of its own."""
     for text in (*options.retry_join, *options.start_join):
         port = split(text, Ports().serf_lan)[1]
-        if port.isdecimal() and int(port) != Ports().serf_lan:
+        if not is_cloud(text) and port.isdecimal() and int(port) != Ports().serf_lan:
             return (
                 f". The port in {text} is taken as the gossip port, and enrollment uses port {options.ports.server}: "
                 "if the servers have another -server-port, give this agent that flag too"

@@ -7,10 +7,12 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.agent.joining import Join, LastJoin, RetryRules, join_until_done, join_when_stranded
+from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.cloud_join import is_cloud
 
@@ -66,7 +68,9 @@ def cloud_warnings(options: Options) -> list[str]:
     """What cloud auto-join passes over. Raises ConfigError for a string that cannot be used."""
     for key in ("start_join", "start_join_wan"):
         if any(map(is_cloud, getattr(options, key))):
-            raise ConfigError(f"{key} takes no provider=: cloud auto-join is for {key.replace('start', 'retry')}")
+            raise ConfigError(
+                f"{key} takes no provider= or exec=: cloud auto-join is for {key.replace('start', 'retry')}"
+            )
     return [f"{key}: {doubt}" for key in ("retry_join", "retry_join_wan") for doubt in _doubts(options, key)]
 
 
@@ -91,13 +95,22 @@ def finder(options: Options, env: Env, log: Log) -> Find:
     configured = (*options.retry_join, *options.retry_join_wan)
     if not any(map(is_cloud, configured)):
         return _as_given
+    from pyconsul_agent.agent.cloud.azure import Interfaces
+    from pyconsul_agent.agent.cloud.command import printed_addresses
     from pyconsul_agent.agent.cloud.discovery import Discovery, Provider, aws_addresses
+    from pyconsul_agent.agent.cloud.gce import Instances
     from pyconsul_agent.agent.cloud.kubeconfig import Credentials
     from pyconsul_agent.agent.cloud.kubernetes import Pods
+    from pyconsul_agent.agent.cloud.rest import Rest
 
     credentials = Credentials(env.files, env.blocking, env.process, env.environ)
+    without_proxy = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())
+    rest = Rest(make_client(env, AgentTLS()), without_proxy, env.random.random)
     providers: dict[str, Provider] = {
         "aws": functools.partial(aws_addresses, env.process, env.environ),
+        "azure": Interfaces(env.environ, rest),
+        "exec": functools.partial(printed_addresses, env.process, env.environ),
+        "gce": Instances(env, rest),
         "k8s": Pods(credentials.access, functools.partial(make_client, env)),
     }
     return Discovery(configured, providers, log).addresses

@@ -193,6 +193,8 @@ class ProcessResult(Record):
     truncated: bool
     timed_out: bool = False
     output_total: int = 0
+    errors: bytes = b""
+    """The start of stderr, if it was asked for separately. `output` is then stdout alone."""
 
 
 class Process(Protocol):
@@ -207,6 +209,7 @@ class Process(Protocol):
         environment: dict[str, str] | None = None,
         stdin: bytes | None = None,
         on_output: Callable[[bytes], None] | None = None,
+        separate_errors: bool = False,
     ) -> ProcessResult:
         """Run a program to its end. `on_output` is told everything it writes, as it comes."""
         ...

@@ -16,11 +16,13 @@ from collections.abc import Callable, Sequence
 from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.env.descriptors import check_room
 from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.record import replace
 
 READ_BYTES = 64 * 1024
 BURST_BYTES_MAX = 1024 * 1024
 BURST_PAUSE_S = 0.05
 """A child that writes without end is read at 20 MiB/s at most, so that reading it does not fill this process's time."""
+ERRORS_BYTES_MAX = 1024
 POLL_S = 0.02
 """How often a child is looked at where there is no pidfd."""
 
@@ -146,6 +148,34 @@ class _Child:
         os.close(self._out)
 
 
+class _Errors:
+    """Keeps the start of what a child writes to a standard error of its own.
+
+    The pipe is emptied at intervals, which also limits how fast a child can write to it.
+    """
+
+    def __init__(self) -> None:
+        self.text = b""
+        self._pipe, self.theirs = os.pipe()
+        os.set_blocking(self._pipe, False)
+        self._timer = asyncio.get_running_loop().call_later(POLL_S, self._poll)
+
+    def _poll(self) -> None:
+        self._read()
+        self._timer = asyncio.get_running_loop().call_later(POLL_S, self._poll)
+
+    def _read(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self.text = (self.text + os.read(self._pipe, BURST_BYTES_MAX))[:ERRORS_BYTES_MAX]
+
+    def close(self) -> None:
+        """Read the rest, and close the pipe."""
+        self._timer.cancel()
+        self._read()
+        os.close(self._pipe)
+        os.close(self.theirs)
+
+
 class RealProcess:
     """`Process` on the running loop."""
 
@@ -158,12 +188,31 @@ class RealProcess:
         environment: dict[str, str] | None = None,
         stdin: bytes | None = None,
         on_output: Callable[[bytes], None] | None = None,
+        separate_errors: bool = False,
     ) -> ProcessResult:
         """Run a program. Raises OSError when it cannot be started; a time-out is part of the result.
 
         `exit_code` is minus the signal's number when a signal ended it.
         """
         check_room()
+        if not separate_errors:
+            return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output)
+        with contextlib.closing(_Errors()) as errors:
+            result = await self._run(
+                arguments, timeout_s, output_bytes_max, environment, stdin, on_output, stderr=errors.theirs
+            )
+        return replace(result, errors=errors.text)
+
+    async def _run(
+        self,
+        arguments: Sequence[str],
+        timeout_s: float,
+        output_bytes_max: int,
+        environment: dict[str, str] | None,
+        stdin: bytes | None,
+        on_output: Callable[[bytes], None] | None,
+        stderr: int = subprocess.STDOUT,
+    ) -> ProcessResult:
         # A pipe of ours: in Python 3.11.2 `Popen` leaks what it opened when no descriptor is left for the next.
         out, theirs = os.pipe()
         try:
@@ -171,7 +220,7 @@ class RealProcess:
                 list(arguments),
                 stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
                 stdout=theirs,
-                stderr=subprocess.STDOUT,
+                stderr=stderr,
                 env=environment,
                 start_new_session=True,
                 bufsize=0,

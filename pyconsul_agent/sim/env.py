@@ -175,6 +175,7 @@ class SimChildren:
         environment: dict[str, str] | None = None,
         stdin: bytes | None = None,
         on_output: Callable[[bytes], None] | None = None,
+        separate_errors: bool = False,
     ) -> ProcessResult:
         command = self._host.commands.get(" ".join(arguments)) or self._host.commands.get(arguments[0])
         if command is None:

@@ -7,10 +7,29 @@ from pyconsul_agent.wire.redaction import redacted_url
 
 PUBLIC = {
     "aws": ("region", "tag_key", "tag_value", "addr_type", "service", "ecs_cluster", "ecs_family", "endpoint"),
+    "azure": (
+        "tenant_id",
+        "client_id",
+        "subscription_id",
+        "tag_name",
+        "tag_value",
+        "resource_group",
+        "vm_scale_set",
+        "endpoint",
+    ),
+    "gce": ("project_name", "zone_pattern", "tag_value", "credentials_file", "endpoint"),
     "k8s": ("kubeconfig", "namespace", "label_selector", "field_selector", "host_network"),
 }
-SECRET = {"aws": ("access_key_id", "secret_access_key", "session_token"), "k8s": ()}
+SECRET = {
+    "aws": ("access_key_id", "secret_access_key", "session_token"),
+    "azure": ("secret_access_key",),
+    "gce": (),
+    "k8s": (),
+}
 """The keys of each provider."""
+EXEC = "exec="
+"""The start of a string whose rest is a command line."""
+NOT_FOR_JOIN_EXEC = "join takes no exec=: it is for retry_join"
 NOT_FOR_JOIN = "join takes no provider=: cloud auto-join is for retry_join"
 """compat: Consul looks such an address up in DNS, secrets and all."""
 _WORD = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
@@ -18,7 +37,18 @@ _WORD = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
 
 def is_cloud(address: str) -> bool:
     """Whether an address to join is such a string, or is meant as one: a misspelled one has secrets too."""
-    return "provider=" in address or ("=" in address and " " in address and "{{" not in address)
+    return (
+        address.startswith(EXEC)
+        or "provider=" in address
+        or ("=" in address and " " in address and "{{" not in address)
+    )
+
+
+def refusal_of_join(address: str) -> str:
+    """Return why `join` does not take an address; "" for a plain one."""
+    if address.startswith(EXEC):
+        return NOT_FOR_JOIN_EXEC
+    return NOT_FOR_JOIN if is_cloud(address) else ""
 
 
 def words(text: str) -> list[str]:
@@ -31,9 +61,14 @@ def without_secrets(address: str) -> str:
 
     >>> without_secrets('provider=aws tag_value="a b" secret_access_key="c= d"')
     'provider=aws tag_value="a b" secret_access_key=hidden'
+    >>> without_secrets("exec=/usr/bin/list-servers --token abc")
+    'exec=/usr/bin/list-servers hidden'
     """
     if not is_cloud(address):
         return address
+    if address.startswith(EXEC):
+        program, *arguments = address.removeprefix(EXEC).split() or [""]
+        return f"{EXEC}{program} hidden" if arguments else f"{EXEC}{program}"
     public = {"provider", *(key for keys in PUBLIC.values() for key in keys)}
     found, shown = words(address), []
     if len(found) % 3 or set(found[1::3]) != {"="}:

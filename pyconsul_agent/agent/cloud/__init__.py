@@ -1,1 +1,4 @@
-"""Cloud auto-join: finds the addresses to join in AWS or Kubernetes. Begin with `discovery`."""
+"""Cloud auto-join: finds the addresses to join in AWS, Azure, Google Cloud or Kubernetes, or by a command.
+
+Begin with `discovery`.
+"""

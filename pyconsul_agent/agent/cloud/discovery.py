@@ -1,4 +1,4 @@
-"""Cloud auto-join: resolves the `provider=...` strings among the join addresses by asking their providers."""
+"""Cloud auto-join: resolves the `provider=...` and `exec=...` strings among the join addresses."""
 
 from __future__ import annotations
 

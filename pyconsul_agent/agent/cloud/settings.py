@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec
 
 from pyconsul_agent.query.bexpr.unquote import unquote
-from pyconsul_agent.wire.cloud_join import PUBLIC, SECRET, words
+from pyconsul_agent.wire.cloud_join import EXEC, PUBLIC, SECRET, words
 from pyconsul_agent.wire.go.gotypes import parse_bool
+from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 Settings = Mapping[str, str]
 
@@ -50,25 +51,58 @@ def _text(word: str) -> str:
 
 def settings_of(text: str) -> Settings:
     """Those of a string with which servers can be found here. Raises ValueError."""
+    if text.startswith(EXEC):
+        return _settings_of_command(text.removeprefix(EXEC))
     settings = parse(text)
     provider = settings.get("provider", "")
     if not provider:
         raise ValueError("the string has no provider=")
     if provider not in PUBLIC:
-        raise ValueError(f"provider={provider} is not supported: the providers are {' and '.join(PUBLIC)}")
+        raise ValueError(f"provider={provider} is not supported: use {', '.join(PUBLIC)}, or exec=COMMAND")
     if provider == "aws":
         if not settings.get("tag_key"):
             raise ValueError("provider=aws needs tag_key and tag_value")
         if bool(settings.get("access_key_id")) != bool(settings.get("secret_access_key")):
             raise ValueError("provider=aws needs both access_key_id and secret_access_key, or neither")
+    elif provider == "azure":
+        _validate_azure(settings)
+    elif provider == "gce":
+        if not settings.get("tag_value"):
+            raise ValueError("provider=gce needs tag_value")
+        zone_matcher(settings)
     else:
         try:
             parse_bool(settings.get("host_network") or "false")
         except ValueError:
             raise ValueError("host_network must be true or false") from None
-    if provider == "aws" or settings.get("kubeconfig"):
+    if provider == "aws" or (provider == "k8s" and settings.get("kubeconfig")):
         require_extra(provider)
     return settings
+
+
+def _settings_of_command(command: str) -> Settings:
+    if not command.split():
+        raise ValueError("exec= needs a command")
+    if "\0" in command:
+        raise ValueError("the command of exec= contains a NUL character")
+    return {"provider": "exec", "command": command}
+
+
+def _validate_azure(settings: Settings) -> None:
+    by_tag, by_scale_set = {"tag_name", "tag_value"}, {"resource_group", "vm_scale_set"}
+    given = {key for key in by_tag | by_scale_set if settings.get(key)}
+    if given not in (by_tag, by_scale_set):
+        raise ValueError("provider=azure needs either tag_name and tag_value, or resource_group and vm_scale_set")
+
+
+def zone_matcher(settings: Settings) -> Callable[[str], bool]:
+    """Return the test of a zone's name for `provider=gce`. The whole name must match. Raises ValueError."""
+    pattern = settings.get("zone_pattern") or ".*"
+    try:
+        compile_regexp(pattern)  # so that an error quotes only what the operator wrote
+        return compile_regexp(f"^(?:{pattern})$").matches
+    except BadRegexp as error:
+        raise ValueError(f"zone_pattern: {error}") from None
 
 
 def require_extra(provider: str) -> None:
@@ -86,6 +120,14 @@ def choice(settings: Settings, key: str) -> str:
 def ignored_settings(settings: Settings) -> Iterator[str]:
     """What is passed over, as Consul passes it over."""
     provider = settings["provider"]
+    if provider == "exec":
+        if any(character in settings["command"] for character in "\"'|$"):
+            yield "exec= runs no shell, so quotes, pipes and variables are passed as they are: use a script"
+        return
+    if provider == "azure" and settings.get("secret_access_key", "").startswith("'"):
+        yield 'the single quotes of secret_access_key are a part of its value: only key="value" quotes'
+    if provider == "gce" and settings.get("zone_pattern", "").endswith("-*"):
+        yield "zone_pattern is a regular expression: end it with -.* to match all zones of a region"
     for key in sorted(settings.keys() - {"provider", *PUBLIC[provider], *SECRET[provider]}):
         yield f"provider={provider} has no key {key}, it is ignored"
     for key in PUBLIC[provider]:
@@ -96,5 +138,5 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
     for key in CHOICES if provider == "aws" else ():
         if settings.get(key) and settings[key] != (used := choice(settings, key)):
             yield f"{key}={settings[key]} is none of {', '.join(CHOICES[key])}, so {used} is used"
-    if settings.get("service") == "ecs" and choice(settings, "addr_type") != "private_v4":
+    if provider == "aws" and settings.get("service") == "ecs" and choice(settings, "addr_type") != "private_v4":
         yield "service=ecs has only addr_type=private_v4, which is used"

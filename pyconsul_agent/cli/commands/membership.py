@@ -8,15 +8,15 @@ from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
-from pyconsul_agent.wire.cloud_join import NOT_FOR_JOIN, is_cloud
+from pyconsul_agent.wire.cloud_join import refusal_of_join
 
 
 def run_join(context: Context, addresses: Sequence[str]) -> int:
     """Join each address; success when one of them answered."""
     if not addresses:
         return context.misused("At least one address to join must be specified.")
-    if any(map(is_cloud, addresses)):
-        return context.complain(NOT_FOR_JOIN)
+    if refusal := next(filter(None, map(refusal_of_join, addresses)), ""):
+        return context.complain(refusal)
     if address := context.rpc_address():
         from pyconsul_agent.cli import legacy
 

@@ -18,7 +18,7 @@ from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, VERSION
-from pyconsul_agent.wire.cloud_join import NOT_FOR_JOIN, is_cloud
+from pyconsul_agent.wire.cloud_join import refusal_of_join
 from pyconsul_agent.wire.go.gojson import Ordered
 
 NO_BUILD_DATE = "1970-01-01T00:00:01Z"
@@ -152,8 +152,8 @@ class AgentEndpoints(Handlers):
     async def join(self, request: Request) -> Response:
         """Join another member's cluster."""
         address = request.path.removeprefix("/v1/agent/join/")
-        if is_cloud(address):
-            raise HTTPError(400, NOT_FOR_JOIN)
+        if refusal := refusal_of_join(address):
+            raise HTTPError(400, refusal)
         if "wan" in request.query:
             if not self._delegate.is_server:
                 raise HTTPError(500, "Must be a server to join WAN cluster")

@@ -37,8 +37,13 @@ def validated(tmp_path, capsys, text, key="retry_join"):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("provider=gce project_name=p", "provider=gce is not supported: the providers are aws and k8s"),
-        ("provider=azure secret_access_key=HUSH", "provider=azure is not supported"),
+        ("provider=linode api_token=HUSH", "provider=linode is not supported: use aws, azure, gce, k8s, or exec="),
+        ("provider=exec command=HUSH", "provider=exec is not supported"),
+        ("exec= ", "exec= needs a command"),
+        ("provider=gce project_name=p", "provider=gce needs tag_value"),
+        ("provider=gce tag_value=a zone_pattern=us-(west", "zone_pattern: error parsing regexp"),
+        ("provider=azure secret_access_key=HUSH", "needs either tag_name and tag_value, or resource_group and"),
+        ("provider=azure tag_name=a tag_value=b resource_group=c", "needs either tag_name and tag_value, or"),
         ("Provider=aws secret_access_key=HUSH", "the string has no provider="),
         ("provider=aws region=eu-west-1", "needs tag_key"),
         (f"{AWS} secret_access_key=HUSH", "needs both access_key_id and secret_access_key"),
@@ -91,6 +96,26 @@ def test_a_string_that_will_find_nothing_is_a_warning(tmp_path, capsys):
         'retry_join: the single quotes of tag_key are a part of its value: only key="value" quotes\n'
         "retry_join: provider=aws has no tag_value, so it finds only tags whose value is empty\n",
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ("exec=list-servers | head", "exec= runs no shell"),
+        ("provider=gce tag_value=a zone_pattern=us-west1-*", "end it with -.* to match all zones"),
+        ("provider=azure tag_name=a tag_value=b secret_access_key='HUSH'", "the single quotes of secret_access_key"),
+    ],
+)
+def test_a_common_mistake_is_a_warning(tmp_path, capsys, text, warning):
+    code, said = validated(tmp_path, capsys, text)
+    assert (code, warning in said, "HUSH" in said) == (0, True, False)
+
+
+def test_a_command_is_only_for_retry_join(tmp_path, capsys):
+    assert validated(tmp_path, capsys, "exec=list-servers --format={{.IP}} provider=aws") == (0, "")
+    assert validated(tmp_path, capsys, "exec=list-servers", "start_join")[0] == 1
+    code = main(["join", "-http-addr=unix://none", "exec=list-servers"], stdin=io.BytesIO(), environ={})
+    assert (code, capsys.readouterr().err) == (1, "join takes no exec=: it is for retry_join\n")
 
 
 def test_the_command_join_takes_no_provider_and_sends_its_secret_nowhere(capsys):

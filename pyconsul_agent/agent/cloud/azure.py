@@ -1,0 +1,153 @@
+"""The provider `azure`: the private addresses of the network interfaces that have a tag, or belong to a scale set."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from urllib.parse import quote, urlencode
+
+from pyconsul_agent.agent.cloud.rest import MALFORMED, TRANSIENT, Call, Document, Rest, Service, Session
+from pyconsul_agent.agent.cloud.settings import Settings
+from pyconsul_agent.agent.outgoing.url import BadURL, parse
+from pyconsul_agent.errors import NetError
+from pyconsul_agent.record import Record
+
+API = Service(name="Azure Resource Manager")
+API_VERSION = "2018-10-01"
+"""The version in which Azure offers the interfaces of scale sets."""
+LOGIN = Service(name="Microsoft Entra ID")
+METADATA = Service(name="the instance metadata service", is_metadata=True, transient=TRANSIENT | {404, 410})
+"""It responds with 404 or 410 while it is being updated."""
+METADATA_URL = "http://169.254.169.254"
+VARIABLES = {
+    "tenant_id": ("ARM_TENANT_ID", "AZURE_TENANT_ID"),
+    "client_id": ("ARM_CLIENT_ID", "AZURE_CLIENT_ID"),
+    "subscription_id": ("ARM_SUBSCRIPTION_ID", "AZURE_SUBSCRIPTION_ID"),
+    "secret_access_key": ("ARM_CLIENT_SECRET", "AZURE_CLIENT_SECRET"),
+}
+"""The environment variables that stand in for each key, in their order."""
+UNSUPPORTED_VARIABLES = ("AZURE_CERTIFICATE_PATH", "AZURE_USERNAME")
+"""Consul would log in with these. Using the managed identity instead would hide the mistake."""
+
+
+class Cloud(Record):
+    """The URLs of one of Azure's clouds."""
+
+    api: str
+    login: str
+
+
+CLOUDS = {
+    "azurepubliccloud": Cloud("https://management.azure.com", "https://login.microsoftonline.com"),
+    "azureusgovernmentcloud": Cloud("https://management.usgovcloudapi.net", "https://login.microsoftonline.us"),
+    "azurechinacloud": Cloud("https://management.chinacloudapi.cn", "https://login.chinacloudapi.cn"),
+}
+
+
+class Interfaces:
+    """A `discovery.Provider`."""
+
+    def __init__(self, environ: Mapping[str, str], rest: Rest) -> None:
+        self._environ = environ
+        self._rest = rest
+
+    async def __call__(self, settings: Settings) -> list[str]:
+        cloud = self._cloud(settings)
+        subscription = self._value(settings, "subscription_id") or await self._own_subscription()
+        first = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
+        session = Session(self._rest, API, partial(self._token, settings, cloud))
+        found: list[str] = []
+        while True:
+            page = await session.page(url)
+            try:
+                found += _addresses(page, settings)
+            except MALFORMED:
+                raise NetError(f"the response of {API.name} is not a list of network interfaces") from None
+            if not page.get("nextLink"):
+                return found
+            url = str(page["nextLink"])
+            if not _is_same_origin(url, first):  # the request would carry the access token
+                raise NetError(f"{API.name} names another host for its next page, which is not followed")
+
+    def _value(self, settings: Settings, key: str) -> str:
+        return next(filter(None, (settings.get(key), *map(self._environ.get, VARIABLES[key]))), "")
+
+    def _cloud(self, settings: Settings) -> Cloud:
+        known = CLOUDS.get((self._environ.get("AZURE_ENVIRONMENT") or "AzurePublicCloud").lower())
+        if known is None:
+            raise NetError("AZURE_ENVIRONMENT must be AzurePublicCloud, AzureUSGovernmentCloud or AzureChinaCloud")
+        login = self._environ.get("AZURE_AUTHORITY_HOST") or known.login
+        if "://" not in login:
+            login = f"https://{login}"
+        return Cloud(api=(settings.get("endpoint") or known.api).rstrip("/"), login=login.rstrip("/"))
+
+    async def _token(self, settings: Settings, cloud: Cloud) -> str:
+        """Return a new access token: by the client secret if there is one, or else by the managed identity."""
+        client, secret = self._value(settings, "client_id"), self._value(settings, "secret_access_key")
+        if not secret:
+            return await self._token_of_managed_identity(client, cloud)
+        tenant = self._value(settings, "tenant_id")
+        if not (tenant and client):
+            raise NetError("a client secret also needs tenant_id and client_id, or ARM_TENANT_ID and ARM_CLIENT_ID")
+        form = {
+            "grant_type": "client_credentials",
+            "client_id": client,
+            "client_secret": secret,
+            "scope": f"{cloud.api}/.default",
+        }
+        call = Call(url=f"{cloud.login}/{_segment(tenant)}/oauth2/v2.0/token", form=form, secrets=(secret,))
+        return await self._rest.access_token(LOGIN, call)
+
+    async def _token_of_managed_identity(self, client: str, cloud: Cloud) -> str:
+        for name in UNSUPPORTED_VARIABLES:
+            if self._environ.get(name):
+                raise NetError(f"{name} is not supported: use a client secret or a managed identity")
+        query = {"api-version": "2018-02-01", "resource": f"{cloud.api}/"}
+        if client:
+            query["client_id"] = client
+        try:
+            return await self._rest.access_token(METADATA, self._metadata_call("identity/oauth2/token", query))
+        except NetError as error:
+            raise NetError(f"{error}; give this machine a managed identity, or set a client secret") from None
+
+    async def _own_subscription(self) -> str:
+        call = self._metadata_call("instance/compute/subscriptionId", {"api-version": "2021-02-01", "format": "text"})
+        try:
+            return (await self._rest.fetch(METADATA, call)).decode(errors="replace").strip()
+        except NetError as error:
+            raise NetError(f"{error}; outside Azure, add subscription_id=") from None
+
+    def _metadata_call(self, path: str, query: Mapping[str, str]) -> Call:
+        base = (self._environ.get("AZURE_POD_IDENTITY_AUTHORITY_HOST") or METADATA_URL).rstrip("/")
+        return Call(url=f"{base}/metadata/{path}?{urlencode(query, errors='replace')}", headers=(("Metadata", "true"),))
+
+
+def _segment(text: str) -> str:
+    return quote(text, safe="", errors="replace")
+
+
+def _listing_path(subscription: str, settings: Settings) -> str:
+    path = f"/subscriptions/{_segment(subscription)}"
+    if not settings.get("vm_scale_set"):
+        return f"{path}/providers/Microsoft.Network/networkInterfaces"
+    path += f"/resourceGroups/{_segment(settings['resource_group'])}/providers/Microsoft.Compute"
+    return f"{path}/virtualMachineScaleSets/{_segment(settings['vm_scale_set'])}/networkInterfaces"
+
+
+def _is_same_origin(url: str, other: str) -> bool:
+    try:
+        return len({(each.scheme, each.host, each.port) for each in (parse(url), parse(other))}) == 1
+    except BadURL:
+        return False
+
+
+def _addresses(page: Document, settings: Settings) -> Iterator[str]:
+    """Yield the private addresses of the interfaces that the settings select. Azure ignores the case of tag names."""
+    tag_name = settings.get("tag_name", "").lower()
+    for interface in page["value"]:
+        tags = {name.lower(): value for name, value in (interface.get("tags") or {}).items()}
+        if tag_name and tags.get(tag_name) != settings["tag_value"]:
+            continue
+        for configuration in (interface.get("properties") or {}).get("ipConfigurations") or ():
+            if address := (configuration.get("properties") or {}).get("privateIPAddress"):
+                yield str(address)

@@ -1,0 +1,68 @@
+"""The provider `gce`: the private addresses of the Compute Engine instances that have a network tag."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from urllib.parse import quote, urlencode
+
+from pyconsul_agent.agent.cloud.google_credentials import METADATA, GoogleCredentials
+from pyconsul_agent.agent.cloud.rest import MALFORMED, Document, Rest, Service, Session
+from pyconsul_agent.agent.cloud.settings import Settings, zone_matcher
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.errors import NetError
+
+API = Service(name="the Compute Engine API")
+ENDPOINT = "https://compute.googleapis.com"
+QUERY = {
+    "maxResults": "500",
+    "returnPartialSuccess": "true",  # a zone that is down must not hide the servers in the others
+    "fields": "nextPageToken,items/*/instances(status,tags/items,networkInterfaces/networkIP)",
+}
+NOT_RUNNING = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
+"""compat: Consul also tries to join these."""
+
+
+class Instances:
+    """A `discovery.Provider`. One listing covers all zones, where Consul makes one for each."""
+
+    def __init__(self, env: Env, rest: Rest) -> None:
+        self._rest = rest
+        self._credentials = GoogleCredentials(env, rest)
+
+    async def __call__(self, settings: Settings) -> list[str]:
+        project = quote(settings.get("project_name") or await self._own_project(), safe=":", errors="replace")
+        url = f"{(settings.get('endpoint') or ENDPOINT).rstrip('/')}/compute/v1/projects/{project}/aggregated/instances"
+        session = Session(self._rest, API, partial(self._credentials.token, settings.get("credentials_file", "")))
+        found: list[str] = []
+        query = QUERY
+        while True:
+            page = await session.page(f"{url}?{urlencode(query, errors='replace')}")
+            try:
+                found += _addresses(page, settings)
+            except MALFORMED:
+                raise NetError(f"the response of {API.name} is not a list of instances") from None
+            if not page.get("nextPageToken"):
+                return found
+            query = {**QUERY, "pageToken": page["nextPageToken"]}
+
+    async def _own_project(self) -> str:
+        try:
+            body = await self._rest.fetch(METADATA, self._credentials.metadata_call("project/project-id"))
+        except NetError as error:
+            raise NetError(f"{error}; outside Google Cloud, add project_name=") from None
+        return body.decode(errors="replace").strip()
+
+
+def _addresses(page: Document, settings: Settings) -> Iterator[str]:
+    """Yield the address of the first interface of each instance that the settings select."""
+    is_wanted = zone_matcher(settings)
+    for scope, listed in (page.get("items") or {}).items():
+        if not is_wanted(scope.removeprefix("zones/")):
+            continue
+        for instance in listed.get("instances") or ():
+            tags = (instance.get("tags") or {}).get("items") or ()
+            interfaces = instance.get("networkInterfaces") or [{}]
+            address = interfaces[0].get("networkIP")
+            if address and settings["tag_value"] in tags and instance.get("status") not in NOT_RUNNING:
+                yield str(address)

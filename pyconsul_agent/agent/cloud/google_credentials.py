@@ -1,0 +1,128 @@
+"""Gets access tokens for Google Cloud: from a credentials file, or else from the metadata server.
+
+The file is read again for each token, since it may be replaced. Errors never quote its content.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
+
+from pyconsul_agent.agent.cloud.rest import Call, Document, Rest, Service
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.issuing import load_key
+from pyconsul_agent.env.pem import plain_text
+from pyconsul_agent.env.tls import bounded_reader
+from pyconsul_agent.errors import NetError
+
+METADATA = Service(name="the metadata server", is_metadata=True)
+METADATA_HOST = "metadata.google.internal"
+LOGIN = Service(name="Google's token service")
+TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105  (a URL)
+SCOPE = "https://www.googleapis.com/auth/compute.readonly"
+JWT_GRANT = "urn:ietf:params:oauth:grant-type:jwt-bearer"
+ASSERTION_S, BACKDATED_S = 3600, 10
+"""Google accepts an assertion that is valid for an hour at most, and none that is dated in the future."""
+GCLOUD_FILE = ".config/gcloud/application_default_credentials.json"
+
+
+class GoogleCredentials:
+    """Searches in the order of Google's Application Default Credentials."""
+
+    def __init__(self, env: Env, rest: Rest) -> None:
+        self._env = env
+        self._rest = rest
+
+    def metadata_call(self, path: str) -> Call:
+        """Return the request for one entry of the metadata server."""
+        host = self._env.environ.get("GCE_METADATA_HOST") or METADATA_HOST
+        return Call(url=f"http://{host}/computeMetadata/v1/{path}", headers=(("Metadata-Flavor", "Google"),))
+
+    async def token(self, credentials_file: str) -> str:
+        """Return a new access token, by this file if one is named. Raises NetError."""
+        call = await self._env.blocking(lambda: self._call_of_file(credentials_file))
+        if call is not None:
+            return await self._rest.access_token(LOGIN, call)
+        try:
+            return await self._rest.access_token(
+                METADATA, self.metadata_call("instance/service-accounts/default/token")
+            )
+        except NetError as error:
+            raise NetError(f"{error}; give this machine a service account, or add credentials_file=") from None
+
+    def _call_of_file(self, named: str) -> Call | None:
+        """Return the request for a token, or None if there is no credentials file. Raises NetError."""
+        files, environ = self._env.files, self._env.environ
+        path = named or environ.get("GOOGLE_APPLICATION_CREDENTIALS", "")
+        if not path:
+            path = f"{environ.get('HOME', '')}/{GCLOUD_FILE}"
+            if not files.is_file(path):
+                return None
+        try:
+            return _login_call(_parsed(bounded_reader(files)(path)), self._env.clock.wall_ns() // 10**9)
+        except OSError as error:
+            raise NetError(f"{path}: {(error.strerror or str(error)).lower()}") from None
+        except ValueError as error:
+            raise NetError(f"{path}: {error}") from None
+
+
+def _parsed(data: bytes) -> Document:
+    try:
+        document = json.loads(plain_text(data))
+    except (ValueError, RecursionError):
+        document = None
+    if not isinstance(document, dict):
+        raise ValueError("a credentials file must be a JSON object")
+    return document
+
+
+def _text(document: Document, key: str, default: str = "") -> str:
+    value = document.get(key) or default
+    if not isinstance(value, str) or not value:
+        raise ValueError(f"the key {key} is missing")
+    return value
+
+
+def _login_call(document: Document, now: int) -> Call:
+    """Return the OAuth request for the credentials of a file. Raises ValueError."""
+    kind, url = _text(document, "type"), _text(document, "token_uri", TOKEN_URL)
+    if kind == "service_account":
+        assertion = _assertion(document, url, now)
+        return Call(url=url, form={"grant_type": JWT_GRANT, "assertion": assertion}, secrets=(assertion,))
+    if kind == "authorized_user":
+        secrets = {key: _text(document, key) for key in ("client_secret", "refresh_token")}
+        form = {"grant_type": "refresh_token", "client_id": _text(document, "client_id"), **secrets}
+        return Call(url=url, form=form, secrets=tuple(secrets.values()))
+    raise ValueError("only the types service_account and authorized_user are supported")
+
+
+def _assertion(document: Document, audience: str, now: int) -> str:
+    """Return the JWT with which a service account asks for a token (RFC 7523). Raises ValueError."""
+    key = load_key(_text(document, "private_key"))
+    if not isinstance(key, rsa.RSAPrivateKey):
+        raise ValueError("private_key is not an RSA key")
+    header = {"alg": "RS256", "typ": "JWT"}
+    if document.get("private_key_id"):
+        header["kid"] = _text(document, "private_key_id")
+    issued = now - BACKDATED_S
+    claims = {
+        "iss": _text(document, "client_email"),
+        "scope": SCOPE,
+        "aud": audience,
+        "iat": issued,
+        "exp": issued + ASSERTION_S,
+    }
+    signed = f"{_encoded_json(header)}.{_encoded_json(claims)}"
+    return f"{signed}.{_encoded(key.sign(signed.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
+
+
+def _encoded_json(part: Mapping[str, object]) -> str:
+    return _encoded(json.dumps(part).encode())
+
+
+def _encoded(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()

@@ -1,0 +1,185 @@
+"""Sends the HTTP requests of `gce` and `azure`: waits when throttled, follows no redirect, and quotes no secret."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any
+from urllib.parse import urlencode
+
+from pyconsul_agent.agent.outgoing.answer import Head
+from pyconsul_agent.agent.outgoing.client import Answer, Client
+from pyconsul_agent.agent.outgoing.providers import REASON_CHARS_MAX, USER_AGENT
+from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import NetError
+from pyconsul_agent.record import Record, field
+
+RESPONSE_S, METADATA_RESPONSE_S = 20.0, 10.0
+RESPONSE_BYTES_MAX = 16 * 1024 * 1024
+PAGES_MAX = 1000
+RETRIES_MAX = 5
+FIRST_PAUSE_S, PAUSE_S_MAX = 2.0, 30.0
+"""The pauses of one request add up to at least a minute, after which Google has refilled a quota."""
+WAIT_S_MAX = 60.0
+"""A lookup waits this long for a `Retry-After`. With a longer one it fails, and so do the lookups until then."""
+RETRY_AFTER_S_MAX = 3600.0
+TRANSIENT = frozenset({408, 429, 500, 502, 503, 504})
+RATE_LIMITS = ("rateLimitExceeded", "userRateLimitExceeded")
+"""Google reports these reasons with the status 403."""
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+"""What reading a JSON document of the wrong shape raises."""
+
+Document = dict[str, Any]
+
+
+class Refused(NetError):
+    """A service has responded with an error."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class Service(Record, kw_only=True):
+    """One of a cloud's services. `name` is a constant, and appears in errors."""
+
+    name: str
+    is_metadata: bool = False
+    """A metadata service is never reached through a proxy."""
+    transient: frozenset[int] = TRANSIENT
+
+
+class Call(Record, kw_only=True):
+    """A GET, or with `form` a POST. `secrets` are removed from errors, in case the service repeats them."""
+
+    url: str
+    headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    form: Mapping[str, str] | None = field(default=None, repr=False)
+    secrets: tuple[str, ...] = field(default=(), repr=False)
+
+
+class Rest:
+    """`direct` is a client that uses no proxy. `jitter` returns a number between 0 and 1."""
+
+    def __init__(self, client: Client, direct: Client, jitter: Callable[[], float]) -> None:
+        self._client = client
+        self._direct = direct
+        self._jitter = jitter
+        self._not_before: dict[str, float] = {}
+        """By a service's name, the loop's time until which it has asked for no requests."""
+
+    async def fetch(self, service: Service, call: Call) -> bytes:
+        """Return the body of a successful response. Raises NetError."""
+        loop, retries = asyncio.get_running_loop(), 0
+        while True:
+            wait_s = self._not_before.get(service.name, 0.0) - loop.time()
+            if wait_s > WAIT_S_MAX:
+                raise NetError(f"{service.name} is throttling, and accepts no request for another {wait_s:.0f}s")
+            await sleep(max(wait_s, 0.0))
+            answer, body = await self._send(service, call)
+            if answer.status == 200:
+                return body
+            is_transient = answer.status in service.transient or _is_rate_limit(answer.status, body)
+            retry_after = answer.headers.get("retry-after", "")
+            if is_transient and retry_after.isdecimal():
+                self._not_before[service.name] = loop.time() + min(float(retry_after), RETRY_AFTER_S_MAX)
+            if not is_transient or retries == RETRIES_MAX:
+                reason = _reason(body, call.secrets)
+                raise Refused(f"{service.name} responded with status {answer.status}{reason}", answer.status)
+            if not retry_after.isdecimal():
+                await sleep(backoff_s(retries, FIRST_PAUSE_S, PAUSE_S_MAX) + self._jitter())
+            retries += 1
+
+    async def document(self, service: Service, call: Call) -> Document:
+        """Return the JSON object of a successful response. Raises NetError."""
+        try:
+            document = json.loads(await self.fetch(service, call))
+        except (ValueError, RecursionError):
+            document = None
+        if not isinstance(document, dict):
+            raise NetError(f"the response of {service.name} is not a JSON object")
+        return document
+
+    async def access_token(self, service: Service, call: Call) -> str:
+        """Return the token in an OAuth response. Raises NetError."""
+        token = (await self.document(service, call)).get("access_token")
+        if not isinstance(token, str) or not token:
+            raise NetError(f"the response of {service.name} has no access token")
+        return token
+
+    async def _send(self, service: Service, call: Call) -> tuple[Answer, bytes]:
+        headers = (("User-Agent", USER_AGENT), *call.headers)
+        request = Request(url=call.url, headers=headers, follows=False)
+        if call.form is not None:
+            headers += (("Content-Type", "application/x-www-form-urlencoded"),)
+            form = urlencode(call.form, errors="replace").encode()
+            request = Request(url=call.url, method="POST", headers=headers, body=form, follows=False)
+        body = Head(RESPONSE_BYTES_MAX)
+        try:
+            if service.is_metadata:
+                answer = await self._direct.ask(request, body, timeout_s=METADATA_RESPONSE_S)
+            else:
+                answer = await self._client.ask(request, body, timeout_s=RESPONSE_S)
+        except NetError as error:
+            raise NetError(f"cannot reach {service.name}: {error}") from None
+        if body.total > RESPONSE_BYTES_MAX:
+            raise NetError(f"a response of {service.name} is larger than {RESPONSE_BYTES_MAX} bytes")
+        if answer.status == 200 and answer.problem:
+            raise NetError(f"a response of {service.name} is incomplete: {answer.problem}")
+        return answer, body.data
+
+
+class Session:
+    """The requests of one lookup to a cloud's API. `log_in` returns a new access token."""
+
+    def __init__(self, rest: Rest, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
+        self._rest = rest
+        self._service = service
+        self._log_in = log_in
+        self._token = ""
+        self._pages = 0
+
+    async def page(self, url: str) -> Document:
+        """Return one page of a listing. A token that has expired since the last page is replaced. Raises NetError."""
+        self._pages += 1
+        if self._pages > PAGES_MAX:
+            raise NetError(f"the listing of {self._service.name} has more than {PAGES_MAX} pages")
+        if self._token:
+            try:
+                return await self._get(url)
+            except Refused as error:
+                if error.status != 401:
+                    raise
+        self._token = await self._log_in()
+        return await self._get(url)
+
+    async def _get(self, url: str) -> Document:
+        call = Call(url=url, headers=(("Authorization", f"Bearer {self._token}"),), secrets=(self._token,))
+        return await self._rest.document(self._service, call)
+
+
+def hiding(text: str, secrets: Iterable[str]) -> str:
+    """Return a text from outside as one short line, without the secrets."""
+    for secret in sorted(filter(None, secrets), key=len, reverse=True):
+        text = text.replace(secret, "hidden")
+    return " ".join(text.split())[:REASON_CHARS_MAX]
+
+
+def _is_rate_limit(status: int, body: bytes) -> bool:
+    try:
+        return status == 403 and any(each["reason"] in RATE_LIMITS for each in json.loads(body)["error"]["errors"])
+    except MALFORMED:
+        return False
+
+
+def _reason(body: bytes, secrets: Iterable[str]) -> str:
+    """Return the message in an error of OAuth, Google or Azure, after a colon; "" for any other body."""
+    try:
+        document = json.loads(body)
+        reason = document.get("error_description") or document["error"]
+        return f": {hiding(reason if isinstance(reason, str) else reason['message'], secrets)}"
+    except MALFORMED:
+        return ""
