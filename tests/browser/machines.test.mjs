@@ -30,9 +30,9 @@ browse("the address of `pyconsul ui` logs in once, and the machines' page adds a
 
   assert.doesNotMatch(pyconsul("cluster", "token", "-list"), /server/);
   await page.getByRole("button", { name: "Add a server" }).click();
-  const [words, token] = (await page.getByRole("dialog").locator("code").innerText()).split(" -join-token ");
-  assert.equal(words, `sudo pyconsul install -retry-join ${new URL(enrolled).hostname}`);
-  assert.match(token, /^PYC1-server-/);
+  const [token, words] = (await page.getByRole("dialog").locator("code").innerText()).split(" | ");
+  assert.equal(words, `sudo pyconsul install -retry-join ${new URL(enrolled).hostname} -join-token-file /dev/stdin`);
+  assert.match(token, /^echo PYC1-server-/);
   assert.match(pyconsul("cluster", "token", "-list"), /server .* 0 of 1/);
   await accessible(page);
   await page.getByRole("button", { name: "Close" }).click();
@@ -73,7 +73,7 @@ browse(
     await page.getByRole("button", { name: "Add an ephemeral group" }).click();
     await dialog.getByLabel("Retire a machine after").selectOption("10 minutes");
     await dialog.getByRole("button", { name: "Create the token" }).click();
-    await dialog.getByText("-join-token PYC1-client-").waitFor();
+    await dialog.getByText("echo PYC1-client-").waitFor();
     assert.match(pyconsul("cluster", "token", "-list"), /client \(ephemeral, 10m\)/);
     await dialog.getByRole("button", { name: "Close" }).click();
 

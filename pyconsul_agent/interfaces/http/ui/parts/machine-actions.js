@@ -90,7 +90,9 @@ async function change(method, route, subject, done) {
 
 /** @param {string} title @param {string} text @param {string} flags @param {string} token */
 async function showCommand(title, text, flags, token) {
-  const command = copyable(`sudo pyconsul install ${flags} -join-token ${token}`, "the command");
+  // sudo logs its arguments, but not its input.
+  const line = `echo ${token} | sudo pyconsul install ${flags} -join-token-file /dev/stdin`;
+  const command = copyable(line, "the command");
   await confirmed({ title, text: [h("p", null, text), h("p", null, command)], action: "" });
 }
 
