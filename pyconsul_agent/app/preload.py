@@ -27,6 +27,7 @@ NOT_IN_PLAIN_CLIENTS = (
     "app.leader_polls",
     "app.quorum_recovery",
     "app.recovered_start",
+    "app.reenrollment",
     "app.restore",
     "app.restore_rejoin",
     "app.survivor",

@@ -20,11 +20,10 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, vouchers
 from pyconsul_agent.runtime.enrollment.census import address_of
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
-from pyconsul_agent.runtime.enrollment.final_stop import NEXT_KEY_FILE
 from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE, own_key, write_identity
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
-from pyconsul_agent.structs.enrollment import SERVER, GrantReply, GrantRequest, Identity
+from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE, SERVER, GrantReply, GrantRequest, Identity
 from pyconsul_agent.wire.join_token import parse_join_token
 
 TOKEN_FILE = "enrollment.token"  # noqa: S105  (a file name)

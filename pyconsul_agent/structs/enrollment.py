@@ -34,6 +34,8 @@ PROOF_TAG = "proof"
 EPHEMERAL = "ephemeral"
 """Like a role, the first label of a name in the certificate of an ephemeral machine."""
 RETIRE_AFTER_S_MIN, RETIRE_AFTER_S_MAX = 1, 365 * 86400
+NEXT_KEY_FILE = "enrollment.next-key"
+"""The new private key of a retired ephemeral machine, until it is enrolled."""
 UNDECIDED = "it is not certain yet that the machine is gone"
 """Part of the error that a caller should retry: gossip needs a few seconds to notice a crash."""
 FORMAT = 1

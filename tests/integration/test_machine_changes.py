@@ -197,3 +197,18 @@ def test_a_rollback_to_0_3_0_is_one_command_even_on_the_changed_machines(site):
         with site.unnoticed("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
         assert program(machine) == "/opt/pyconsul/bin/pyconsul"
+
+
+def test_a_client_is_promoted_in_place_and_a_departed_server_is_retired(site):
+    for machine in site.members:
+        machine.ok(f"sudo {CHECKOUT}/scripts/install")
+    admin = site.first.ok("cat /var/lib/pyconsul/admin.token")
+    token = site.first.ok("sudo pyconsul cluster token -server")
+    install = f"sudo pyconsul install -retry-join {site.first.address} -join-token-file /dev/stdin"
+    assert "m4 is running as a server" in site.client.ok(f"echo {token} | {install}")
+    voters = f"{ADMIN} pyconsul operator raft list-peers | grep -c true"
+    wait_for(lambda: site.first.run(voters).stdout.strip() == "4", "four voters", timeout_s=SETTLE_S, every_s=2)
+    site.third.power_off()
+    assert site.first.ok("sudo pyconsul cluster retire m3") == "Retired m3"
+    site.first.ok("pyconsul troubleshoot -wait 120s")
+    assert (site.first.ok(voters), site.first.ok("cat /var/lib/pyconsul/admin.token")) == ("3", admin)

@@ -27,9 +27,12 @@ from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag, Value
 from pyconsul_agent.cli.systemd import NAME, UNIT, call
+from pyconsul_agent.config.enrolled import TOKEN_FILE_BYTES_MAX
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 DATA = Path("/var/lib/pyconsul")
@@ -95,15 +98,36 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
     is_enrolled = (DATA / IDENTITY_FILE).exists()
     as_handed = {name: str(_copy_of(name, given[name])) for name in FIRST_FILES if is_enrolled and name in given}
+    if is_enrolled:
+        given = _with_piped_token(given)
     sources = agent.sources_of({"data-dir": str(DATA), **given, **as_handed, "paths": paths}, environ)
     with failing("Error", ConfigError):
         options = agent.options_of(sources, context.make_env())
     if Path(options.data_dir) != DATA:
         raise Failure(f"Error: the service keeps its data in {DATA}: leave -data-dir out, and mount its disk there")
     is_offered = environ or given.keys() & {"join-token", "join-token-file"}
-    if is_offered and is_enrolled and options.enrolled:
+    if is_offered and is_enrolled and options.enrolled and not _needed_token(options):
         context.err.write(f"The join token is not used: {DATA} is that of an enrolled {options.enrolled.role}\n")
     return options
+
+
+def _with_piped_token(given: Mapping[str, Value]) -> Mapping[str, Value]:
+    """Read a join token from a pipe, which an enrolled agent would not wait for. It may be that of a promotion."""
+    path = Path(str(given.get("join-token-file", "")))
+    if "join-token" in given or not path.is_fifo():
+        return given
+    with opening("Error: -join-token-file: "), path.open("rb") as pipe:
+        token = plain_text(pipe.read(TOKEN_FILE_BYTES_MAX))
+    return {name: value for name, value in given.items() if name != "join-token-file"} | {"join-token": token}
+
+
+def _needed_token(options: Options) -> str:
+    """Return the join token if the next start uses it: to enroll, for a promotion, or after a retirement."""
+    if options.enrolled is None:
+        return ""
+    if (DATA / NEXT_KEY_FILE).exists() and options.enrolled.unused_token:
+        return options.enrolled.unused_token
+    return options.enrolled.join_token
 
 
 def _program() -> list[str]:
@@ -183,8 +207,9 @@ def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Op
     """Within it, the unit has the flags of the first start."""
     try:
         _forget_first_start()
-        if options.enrolled and not (DATA / IDENTITY_FILE).exists():
-            words = list(_handed_words(given, options.enrolled.join_token))
+        is_enrolled = (DATA / IDENTITY_FILE).exists()
+        if _needed_token(options) or (options.enrolled and not is_enrolled):
+            words = list(_handed_words({} if is_enrolled else given, _needed_token(options)))
             DROP_IN.parent.mkdir(exist_ok=True)
             DROP_IN.write_text(systemd.first_start_text([*command, *words]))
             DROP_IN.parent.chmod(0o755)
@@ -255,7 +280,7 @@ def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: s
             _write_unit(context, text)
         call("systemctl", "daemon-reload")
         call("systemctl", "enable", UNIT)
-        if text == earlier and before.is_running:
+        if text == earlier and before.is_running and not _needed_token(options):
             return _awaited(context, options, None)
         systemd.restart()
         return _awaited(context, options, before.invocation)
@@ -340,7 +365,7 @@ def _remove(context: Context, *, is_installed: bool) -> int:
         _delete_unit()
         context.say(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} stay.")
         if (DATA / IDENTITY_FILE).exists():
-            context.say("The machine stays enrolled until `pyconsul cluster remove NODE` is run on another server.")
+            context.say("The machine stays enrolled until `pyconsul cluster retire NODE` is run on another server.")
     return 0
 
 

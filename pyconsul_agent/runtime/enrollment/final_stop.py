@@ -11,12 +11,11 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import Removed, StartAgain, reason_of
+from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
 
 STOPPED_FILE = "enrollment.stopped"
 """Holds the reason. The agent does not start while this file exists."""
 REASON_BYTES_MAX = 4096
-NEXT_KEY_FILE = "enrollment.next-key"
-"""The new private key of a retired ephemeral machine, until it is enrolled."""
 
 
 class WasRetired(StartAgain):

@@ -179,6 +179,29 @@ def test_a_strict_umask_hides_nothing_from_the_service(system, monkeypatch):
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o755, 0o755, 0o644, 0o750]
 
 
+@pytest.mark.parametrize("way", ["flag", "pipe"])
+def test_a_server_token_restarts_a_running_client_for_its_promotion(system, way):
+    token = JoinToken("server", "ab" * 32, bytes(24)).text()
+    enroll("client")
+    run(JOIN[0])
+    reading, writing = os.pipe()
+    os.write(writing, token.encode())
+    os.close(writing)
+    said = run(JOIN[0], f"-join-token={token}" if way == "flag" else f"-join-token-file=/dev/fd/{reading}")
+    os.close(reading)
+    assert said == (0, "n1 is running as a server of dc1, a cluster of 1.\n", "")
+    assert [files for _, files in system.starts] == [{}, {"join-token": (token, 0o640)}]
+    assert "join-token" not in systemd.UNIT_FILE.read_text()
+
+
+def test_a_client_token_reaches_an_enrolled_client_only_after_its_retirement(system):
+    enroll("client")
+    assert "The join token is not used" in run(*JOIN)[2]
+    (install.DATA / "enrollment.next-key").touch()
+    assert run(*JOIN)[2] == ""
+    assert [files for _, files in system.starts] == [{}, {"join-token": (TOKEN, 0o640)}]
+
+
 def test_a_repeated_init_makes_no_join_token(system):
     enroll("server")
     code, out, _ = run("-init")

@@ -100,6 +100,7 @@ ALLOWED: dict[str, set[str]] = {
         "cli.commands.agent",
         "cli.commands.install_containers",
         "config",
+        "env",
         "wire",
         "structs",
         "errors",
