@@ -168,7 +168,7 @@ def framing(head: Head) -> None:
 
 
 def body_limit(target: Target, method: str) -> int:
-    """How long a request's body may be. compat: Consul checks only a declared length, and takes any chunked body."""
+    """Return how long a request's body may be. Unlike in Consul, the limit also applies to a chunked body."""
     route = target.route
     if route is None:
         return UNROUTED_BYTES_MAX
