@@ -63,6 +63,8 @@ class Net:
 class Upstream:
     """A connected socket to the recursor."""
 
+    local = ("10.0.0.1", 40000)
+
     def __init__(self, draw, receive, peer):
         self.draw, self.receive, self.peer = draw, receive, peer
 
@@ -78,6 +80,13 @@ class Upstream:
 
     def close(self):
         """Nothing to close."""
+
+
+def _is_bare(reply: bytes) -> bool:
+    """Whether a reply has nothing but its header, and at most an OPT record."""
+    message = dns.parse_message(reply)
+    types = [record.type for record in (*message.answers, *message.authority, *message.additional)]
+    return message.question is None and types in ([], [dns.OPT])
 
 
 def mutated(data: bytes, draw: random.Random, others) -> bytes:
@@ -119,9 +128,9 @@ def wrong(data: bytes, reply: bytes | None, *, tcp: bool, recursors: bool) -> st
     opcode, rcode = data[2] & 0x78, reply[3] & 15
     counts = [int.from_bytes(data[at : at + 2], "big") for at in (4, 6, 8, 10)]
     if opcode not in (0, 0x20):
-        return None if rcode == dns.NOTIMP and len(reply) == 12 else "no bare NOTIMP"
+        return None if rcode == dns.NOTIMP and _is_bare(reply) else "no bare NOTIMP"
     if counts[0] != 1 or counts[1] > 1 or counts[2] > 1 or counts[3] > 2:
-        return None if rcode == dns.FORMERR and len(reply) == 12 else "no bare FORMERR"
+        return None if rcode == dns.FORMERR and _is_bare(reply) else "no bare FORMERR"
     if rcode not in RCODES and not recursors:  # a recursor's is passed on
         return f"rcode {rcode}"
     message = dns.parse_message(reply)

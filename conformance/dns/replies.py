@@ -26,6 +26,7 @@ RCODES = ("NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED")
 FLAGS = {"qr": 15, "aa": 10, "tc": 9, "rd": 8, "ra": 7, "z": 6, "ad": 5, "cd": 4}
 SECTIONS = ("answer", "authority", "additional")
 SERIAL_SLACK_S = 5
+OPT_BYTES, SUBNET_OPTION_BYTES = 11, 8
 INTENDED = Path(__file__).parents[1] / "golden/dns/intended.json"
 """By case and step, what we answer where Consul 1.10.11 is wrong: the parts of `expect` that are replaced."""
 
@@ -206,7 +207,22 @@ def intended(name: str, case: Json) -> Json:
         if "elapsed" in parts:  # the bounds of the time stand beside the question
             step["dns"]["elapsed"] = parts.pop("elapsed")
         step["expect"].update(parts)
+    for step in case["steps"]:
+        if "edns" in step.get("dns", ()) and "rcode" in step["expect"] and "edns" not in step["expect"]:
+            _expect_opt(step["dns"]["edns"], step["expect"])
     return case
+
+
+def _expect_opt(asked: Json, expect: Json) -> None:
+    """Add the OPT record that Consul leaves out of refusals and of replies that it cuts."""
+    edns = {"udp_size": asked["udp_size"], "version": 0, "do": False, "ext_rcode": 0}
+    edns["position"] = f"additional[{len(expect.get('additional', ()))}]"
+    expect["size"] += OPT_BYTES
+    if subnet := asked.get("ecs"):
+        octets = (subnet["source"] + 7) // 8
+        edns["ecs"] = {**subnet, "family": 1, "octets": octets, "scope": 0}
+        expect["size"] += SUBNET_OPTION_BYTES + octets
+    expect["edns"] = edns
 
 
 # --- comparison -----------------------------------------------------------------------------------------------------

@@ -135,10 +135,10 @@ def parse_query(data: bytes) -> Query | bytes | None:
     if flags & QR:
         return None
     if flags & OPCODE not in (0, OPCODE_NOTIFY):
-        return _HEADER.pack(id_, _rejected(flags, NOTIMP), 0, 0, 0, 0)
+        return _rejection(data, id_, _rejected(flags, NOTIMP))
     formerr = _rejected(flags & ~OPCODE, FORMERR)
     if questions != 1 or answers > 1 or authority > 1 or additional > 2:
-        return _HEADER.pack(id_, formerr, 0, 0, 0, 0)
+        return _rejection(data, id_, formerr)
     if len(data) == HEADER_BYTES:
         return Query(id_, flags, None, 0, 0)
     try:
@@ -179,6 +179,19 @@ def parse_usual_query(data: bytes) -> Query | None:
             return None
     type_, cls = _QUESTION.unpack_from(question, end + 1)
     return Query(data[0] << 8 | data[1], data[2] << 8 | data[3], name, type_, cls, edns, question)
+
+
+def _rejection(data: bytes, id_: int, flags: int) -> bytes:
+    """Return a response without a question to an unsupported message. It has an OPT record if the message has one."""
+    _, _, questions, answers, authority, additional = _HEADER.unpack_from(data)
+    at = HEADER_BYTES
+    try:
+        for _ in range(questions if additional else 0):
+            *_, at = _read_question(data, at)
+        edns = _edns(_read_records(data, at, answers + authority + additional)[0]) if additional else None
+    except DecodeError:
+        edns = None
+    return pack(Message(id_, flags, additional=[] if edns is None else [opt_record(edns)]))
 
 
 def _rejected(flags: int, rcode: int) -> int:

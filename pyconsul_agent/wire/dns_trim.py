@@ -2,6 +2,8 @@
 
 The number of answers that survives depends on exact sizes: of the compressed message, or, for plain UDP queries with
 more answers than the limit, of the uncompressed one.
+
+compat: Consul drops the OPT record from a reply that it cuts, which RFC 6891 forbids. We put it back.
 """
 
 from __future__ import annotations
@@ -9,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent.structs.slices import SLICE, Steps
-from pyconsul_agent.wire.dns import CNAME, HEADER_BYTES, SRV, UDP_BYTES, Edns, Message, Record, pack
+from pyconsul_agent.wire.dns import CNAME, HEADER_BYTES, OPT, SRV, UDP_BYTES, Edns, Message, Record, pack
 
 UDP_ANSWERS_MAX = 8
 UDP_HEADROOM = 7
 TCP_BYTES = 65_523
+TCP_BYTES_MAX = 65_535
 TCP_ANSWERS_MAX = 4096
 TCP_SRV_ANSWERS_MAX = 1024
 SEARCH_ABOVE = 100
@@ -35,6 +38,7 @@ class _Trimmer:
         self.message = message
         self.compress = compress
         self._glue = _first_by_owner(message.additional)
+        self._opt = [record for record in message.additional if record.type == OPT]
 
     def size(self) -> Steps[int]:
         size = len(pack(self.message, compress=self.compress))
@@ -58,6 +62,14 @@ class _Trimmer:
                 self.keep((yield from self._search(aim)))
             else:
                 self.keep(self.message.answers[:-1])
+
+    def restore_opt(self, limit: int) -> Steps[None]:
+        """Add the OPT record again if cutting has dropped it, and drop answers until it fits into `limit` octets."""
+        message = self.message
+        while self._opt and self._opt[-1] not in message.additional:
+            message.additional = [*message.additional, *self._opt]
+            if len(message.answers) > 1 and (yield from self.size()) > limit:
+                self.keep(message.answers[:-1])
 
     def _search(self, aim: int) -> Steps[list[Record]]:
         answers = self.message.answers
@@ -88,6 +100,7 @@ def trim_udp_in_steps(message: Message, edns: Edns | None, *, answer_limit: int,
         trimmer.compress = False
         trimmer.keep(message.answers[:limit])
     yield from trimmer.cut(largest - UDP_HEADROOM, largest)
+    yield from trimmer.restore_opt(largest)
     return len(message.answers) < before
 
 
@@ -105,6 +118,7 @@ def trim_tcp_in_steps(message: Message, *, compress: bool) -> Steps[bool]:
     is_srv = message.question is not None and message.question[1] == SRV
     message.answers = message.answers[: TCP_SRV_ANSWERS_MAX if is_srv else TCP_ANSWERS_MAX]
     yield from trimmer.cut(TCP_BYTES, TCP_BYTES)
+    yield from trimmer.restore_opt(TCP_BYTES_MAX)
     return len(message.answers) < before
 
 

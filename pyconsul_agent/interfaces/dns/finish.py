@@ -118,14 +118,21 @@ def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequen
 
 def refusal(query: Query) -> bytes:
     """The reply to a name outside every zone, without recursors."""
-    return pack(Message(query.id, QR | _copied(query) | REFUSED, _question(query)))
+    return pack(Message(query.id, QR | _copied(query) | REFUSED, _question(query), additional=opt_section(query)))
 
 
 def failure(query: Query) -> bytes:
     """SERVFAIL of the recursive side: not authoritative, recursion available."""
-    extra = [] if query.edns is None else [opt_record(query.edns)]
     flags = QR | RA | _copied(query) | SERVFAIL
-    return pack(Message(query.id, flags, _question(query), additional=extra))
+    return pack(Message(query.id, flags, _question(query), additional=opt_section(query)))
+
+
+def opt_section(query: Query) -> list[Record]:
+    """Return the OPT record that RFC 6891 requires in every response to a query with one.
+
+    compat: Consul leaves it out of refusals. systemd-resolved then stops using EDNS, and gets three records at most.
+    """
+    return [] if query.edns is None else [opt_record(query.edns)]
 
 
 def own_flags(config: DNSConfig) -> int:

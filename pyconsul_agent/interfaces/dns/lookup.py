@@ -45,7 +45,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.slices import LARGE, SLICE, in_slices
 from pyconsul_agent.telemetry.net_meters import STALE_S
-from pyconsul_agent.wire.dns import ANY, IN, NOERROR, NOTIMP, NXDOMAIN, SERVFAIL, SOA, TXT, Query, Record
+from pyconsul_agent.wire.dns import AAAA, ANY, IN, NOERROR, NOTIMP, NXDOMAIN, SERVFAIL, SOA, TXT, A, Query, Record
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
@@ -91,7 +91,7 @@ class Unanswered(Exception):
 class Recursor(Protocol):
     """Who knows names outside our zones: `recursor.Recursor`."""
 
-    async def addresses(self, host: str, /) -> Sequence[Record]: ...
+    async def addresses(self, host: str, type_: int, /) -> Sequence[Record]: ...
 
 
 class Lookups:
@@ -320,7 +320,7 @@ class Lookups:
         if len(rows) > LARGE:
             return await self._many_rows(query, rows, asked, depth)
         hosts = resolve.hosts(rows, asked)
-        outcome = Outcome(NOERROR, resolve.service_answer(rows, asked, await self._chase(hosts, depth)))
+        outcome = Outcome(NOERROR, resolve.service_answer(rows, asked, await self._chase(hosts, asked.type, depth)))
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = not hosts
@@ -333,7 +333,7 @@ class Lookups:
     ) -> Outcome:
         rows = await paced(large.distinct(rows, asked))
         hosts = await paced(in_slices(rows, lambda part: resolve.hosts(part, asked)))
-        chased = await self._chase(list(dict.fromkeys(hosts)), depth)
+        chased = await self._chase(list(dict.fromkeys(hosts)), asked.type, depth)
         outcome = Outcome(
             NOERROR, await paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
         )
@@ -356,7 +356,7 @@ class Lookups:
         if node is None:
             raise Failed(NXDOMAIN, by_catalog=True)
         host = resolve.node_host(node, query.type, plan.datacenter, self.config) if query.type != TXT else None
-        chased = await self._chase([host] if host else [], depth)
+        chased = await self._chase([host] if host else [], query.type, depth)
         owner = query.name or "."
         built = resolve.node_answer(node, owner, query.type, plan.datacenter, self.config, chased)
         outcome = Outcome(NOERROR, built)
@@ -427,7 +427,7 @@ class Lookups:
         nodes = resolve.name_servers(self._shuffled(rows))
         found = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
         return resolve.name_server_records(
-            nodes, zone, config, await self._chase([host for host in found if host is not None], depth)
+            nodes, zone, config, await self._chase([host for host in found if host is not None], ANY, depth)
         )
 
     async def _reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
@@ -470,17 +470,25 @@ class Lookups:
 
     # --- host names -----------------------------------------------------------------------------------------------
 
-    async def _chase(self, hosts: Sequence[str], depth: int) -> dict[str, Sequence[Record]]:
-        """Where host names lead to, one after another."""
-        return {host: await self._follow(host, depth) for host in hosts[:CHASED_HOSTS_MAX] if host}
+    async def _chase(self, hosts: Sequence[str], type_: int, depth: int) -> dict[str, Sequence[Record]]:
+        """Resolve host names for a question of this type, one after another.
 
-    async def _follow(self, host: str, depth: int) -> Sequence[Record]:
+        compat: Consul adds A records to a response to AAAA, and the reverse. nginx discards such a response.
+        """
+        other_family = {A: AAAA, AAAA: A}.get(type_)
+        return {
+            host: [record for record in await self._follow(host, type_, depth) if record.type != other_family]
+            for host in hosts[:CHASED_HOSTS_MAX]
+            if host
+        }
+
+    async def _follow(self, host: str, type_: int, depth: int) -> Sequence[Record]:
         name = host.lower()
         if not plans.in_zone(name, self.config):
-            return await self._recursor.addresses(host) if self.config.recursors else ()
+            return await self._recursor.addresses(host, AAAA if type_ == AAAA else A) if self.config.recursors else ()
         if depth < 1:
             return ()
-        inner = Query(0, 0, host, ANY, IN)
+        inner = Query(0, 0, host, AAAA if type_ == AAAA else ANY, IN)
         return (await self.answer(inner, plans.plan(name, inner.type, self.config), "", depth - 1)).answers
 
 

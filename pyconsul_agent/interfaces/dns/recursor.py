@@ -8,22 +8,26 @@ when they have not read it (RFC 1035 leaves that open), and it only leads to the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from pyconsul_agent.env.base import Address, Net, open_stream
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError
 from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.finish import opt_section
+from pyconsul_agent.interfaces.dns.recursor_health import RecursorHealth
 from pyconsul_agent.wire.dns import (
     IN,
     NOERROR,
     NXDOMAIN,
+    OPT,
     QR,
     RD,
+    REFUSED,
     TC,
     UDP_BYTES,
-    A,
     CannotPack,
     Message,
     Query,
@@ -34,19 +38,32 @@ from pyconsul_agent.wire.dns import (
 
 DNS_PORT = 53
 LENGTH_BYTES = 2
+LOOP = "it is this agent itself"
 
 
 class Recursor:
     """Asks the configured servers one after another. `token_bytes` is the operating system's randomness."""
 
-    def __init__(self, net: Net, config: DNSConfig, token_bytes: Callable[[int], bytes], log: Log) -> None:
+    def __init__(
+        self, net: Net, config: DNSConfig, token_bytes: Callable[[int], bytes], log: Log, health: RecursorHealth
+    ) -> None:
         self.config = config
         self._net = net
         self._token_bytes = token_bytes
         self._log = log
+        self._health = health
+        self._in_flight: dict[tuple[bytes, int], Address] = {}
+        """The recursors that are being asked, by the ID of the question and the local port that it left from."""
 
-    async def forward(self, data: bytes, query: Query, *, tcp: bool) -> bytes | None:
+    def failing(self) -> dict[str, str]:
+        """Return the recursors that keep failing, with their last errors."""
+        return self._health.failing(self.config.recursors)
+
+    async def forward(self, data: bytes, query: Query, client: Address, *, tcp: bool) -> bytes | None:
         """The first usable reply to a client's message, packed for that client; None when no server gives one."""
+        if (asked := self._in_flight.get((data[:2], client[1]))) is not None:
+            self._health.failed(asked, LOOP)
+            return None
         question = (query.name or ".", query.type, query.cls)
         size = max(UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
         for server in self._in_order():
@@ -54,21 +71,23 @@ class Recursor:
             if reply is None or (reply.rcode not in (NOERROR, NXDOMAIN) and not reply.flags & TC):
                 continue
             reply.id = query.id
+            if not any(record.type == OPT for record in reply.additional):
+                reply.additional = [*reply.additional, *opt_section(query)]
             try:
                 return pack(reply, compress=not self.config.disable_compression)
             except CannotPack as error:
                 self._log.debug("recursor's reply cannot be packed", recursor=server[0], error=str(error))
         return None
 
-    async def addresses(self, host: str) -> Sequence[Record]:
-        """Answer records to a question of type A for `host`, of the first server that answers at all."""
+    async def addresses(self, host: str, type_: int) -> Sequence[Record]:
+        """Answer records to a question of this type for `host`, of the first server that answers at all."""
         try:
-            body = pack(Message(0, RD, (host, A, IN)))[2:]
+            body = pack(Message(0, RD, (host, type_, IN)))[2:]
         except CannotPack as error:
             self._log.debug("host name cannot be asked for", host=host, error=str(error))
             return ()
         for server in self._in_order():
-            reply = await self._ask(server, body, (host, A, IN), UDP_BYTES, tcp=False)
+            reply = await self._ask(server, body, (host, type_, IN), UDP_BYTES, tcp=False)
             if reply is not None:
                 return reply.answers
         return ()
@@ -86,11 +105,30 @@ class Recursor:
         try:
             if tcp:
                 reply = parse_message(await self._over_tcp(server, id_ + body))
-                return reply if _answers(reply, id_, question) else None
-            return await self._over_udp(server, id_ + body, question, size)
+                if not _answers(reply, id_, question):
+                    raise DecodeError("the response is for another question")
+            else:
+                reply = await self._over_udp(server, id_ + body, question, size)
         except (NetError, OSError, EOFError, DecodeError, TimeoutError) as error:
-            self._log.debug("recursor failed", recursor=f"{server[0]}:{server[1]}", error=str(error))
+            self._health.failed(server, "timeout" if isinstance(error, TimeoutError) else str(error))
             return None
+        if reply.rcode in (NOERROR, NXDOMAIN):
+            self._health.responded(server)
+        elif reply.rcode == REFUSED:
+            self._health.failed(server, "it refuses the question")
+        else:  # a recursor that works also returns SERVFAIL, for a broken domain
+            self._health.log_failure(server, f"response code {reply.rcode}")
+        return reply
+
+    @contextmanager
+    def _asking(self, server: Address, message: bytes, local_port: int) -> Iterator[None]:
+        """Remember a question while it is in flight, to recognize it if it arrives at this agent's own port."""
+        key = message[:2], local_port
+        self._in_flight[key] = server
+        try:
+            yield
+        finally:
+            self._in_flight.pop(key, None)
 
     async def _over_udp(self, server: Address, message: bytes, question: tuple[str, int, int], size: int) -> Message:
         """Raises NetError, TimeoutError, or DecodeError for a reply that is broken or over `size`."""
@@ -116,9 +154,10 @@ class Recursor:
         any_host = "::" if ":" in server[0] else "0.0.0.0"  # noqa: S104 - the connected socket hears `server` only
         socket = await self._net.datagrams(receive, any_host, 0, connected=(server, failed))
         try:
-            socket.send(message, server)
-            async with timeout(self.config.recursor_timeout_s):
-                return await arrived
+            with self._asking(server, message, socket.local[1]):
+                socket.send(message, server)
+                async with timeout(self.config.recursor_timeout_s):
+                    return await arrived
         finally:
             socket.close()
             arrived.cancel()
@@ -128,10 +167,11 @@ class Recursor:
         timeout_s = self.config.recursor_timeout_s
         reader, writer = await open_stream(self._net, *server, timeout_s=timeout_s)
         try:
-            async with timeout(timeout_s):
-                writer.write(len(message).to_bytes(LENGTH_BYTES, "big") + message)
-                size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
-                return await reader.readexactly(size)
+            with self._asking(server, message, writer.get_extra_info("sockname")[1]):
+                async with timeout(timeout_s):
+                    writer.write(len(message).to_bytes(LENGTH_BYTES, "big") + message)
+                    size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
+                    return await reader.readexactly(size)
         finally:
             writer.close()
 

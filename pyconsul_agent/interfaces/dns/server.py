@@ -30,6 +30,7 @@ from pyconsul_agent.interfaces.dns.direct import Rows
 from pyconsul_agent.interfaces.dns.finish import failure, finish_in_steps, refusal
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
 from pyconsul_agent.interfaces.dns.recursor import Recursor
+from pyconsul_agent.interfaces.dns.recursor_health import RecursorHealth
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedReplies, source_of
 from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts, Send
 from pyconsul_agent.telemetry.instruments import Instruments
@@ -99,7 +100,7 @@ class DNSServer:
         self._meter = meter = meter or Instruments().dns
         self._prepared = PreparedReplies(local, random, clock, meter) if local is not None else None
         self._log = log
-        self._recursor = Recursor(net, config, token_bytes, log)
+        self._recursor = Recursor(net, config, token_bytes, log, RecursorHealth(clock.monotonic, log))
         self._lookups = Lookups(
             caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.stale
         )
@@ -120,6 +121,10 @@ class DNSServer:
     def addresses(self) -> list[Address]:
         """Where it listens."""
         return [socket.local for socket in self._sockets]
+
+    def failing_recursors(self) -> dict[str, str]:
+        """Return the recursors that keep failing, with their last errors."""
+        return self._recursor.failing()
 
     def reload(self, config: DNSConfig) -> None:
         """Use another configuration from the next query on."""
@@ -284,7 +289,7 @@ class DNSServer:
         if self._config.recursors and not may_recurse(peer[0], self._config):
             self._log.debug("recursion refused", peer=peer[0], name=query.name)
             return refusal(query)
-        return await self._recursor.forward(data, query, tcp=tcp) or failure(query)
+        return await self._recursor.forward(data, query, peer, tcp=tcp) or failure(query)
 
 
 def may_recurse(host: str, config: DNSConfig) -> bool:

@@ -59,7 +59,7 @@ Lookup = plans.NodeLookup | plans.ServiceLookup
 
 
 class _NoRecursion:
-    async def addresses(self, host: str) -> Sequence[Record]:
+    async def addresses(self, host: str, record_type: int) -> Sequence[Record]:
         raise NotPlain
 
 

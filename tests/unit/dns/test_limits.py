@@ -121,6 +121,8 @@ def test_ids_of_forwarded_questions_are_spread_evenly_and_never_the_client_s_own
             return Heard()
 
     class Heard:
+        local = ("10.0.0.1", 40000)
+
         def send(self, data, to):
             sent.append(int.from_bytes(data[:2], "big"))
 
@@ -133,7 +135,9 @@ def test_ids_of_forwarded_questions_are_spread_evenly_and_never_the_client_s_own
         asked.server._recursor._token_bytes = random.Random(2).randbytes
         query = dns.parse_query(packet({"name": "www.example.com."}, 4242))
         for _ in range(10_000):
-            await asked.server._recursor.forward(packet({"name": "www.example.com."}, 4242), query, tcp=False)
+            await asked.server._recursor.forward(
+                packet({"name": "www.example.com."}, 4242), query, (CLIENT, 1), tcp=False
+            )
 
     run(main())
     assert len(sent) == 10_000

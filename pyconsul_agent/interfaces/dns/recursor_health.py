@@ -1,0 +1,65 @@
+"""Tracks which recursors fail, for the log and the findings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.record import Record
+from pyconsul_agent.telemetry.log_limits import OnceLog
+
+FAILURES_REPORTED = 3
+"""A single lost packet is no finding."""
+FAILURE_REMEMBERED_S = 120.0
+"""Without further questions, nothing shows whether the recursor has recovered."""
+
+
+class Failures(Record):
+    """The consecutive failures of one recursor."""
+
+    count: int
+    last_at: float
+    error: str
+
+
+class RecursorHealth:
+    """Counts consecutive failures per recursor. Any usable response resets the count."""
+
+    def __init__(self, now: Callable[[], float], log: Log) -> None:
+        self._now = now
+        self._log = log
+        self._warnings = OnceLog(now, log.warn, "recursor failed")
+        self._failures: dict[Address, Failures] = {}
+
+    def responded(self, recursor: Address) -> None:
+        """Record a usable response."""
+        failures = self._failures.pop(recursor, None)
+        if failures is not None and failures.count >= FAILURES_REPORTED:
+            self._log.info("recursor responds again", recursor=_text(recursor))
+
+    def failed(self, recursor: Address, error: str) -> None:
+        """Record a failure that is the recursor's own, not that of one name."""
+        before = self._failures.get(recursor)
+        self._failures[recursor] = Failures(before.count + 1 if before else 1, self._now(), error)
+        self.log_failure(recursor, error)
+
+    def log_failure(self, recursor: Address, error: str) -> None:
+        """Log a failure, once per recursor and error while it keeps repeating."""
+        self._warnings.say((_text(recursor), error), recursor=_text(recursor), error=error)
+
+    def failing(self, recursors: Iterable[Address]) -> dict[str, str]:
+        """Return the last errors of those recursors that have recently failed several times in a row."""
+        found = {}
+        for recursor in recursors:
+            failures = self._failures.get(recursor)
+            if failures is None or failures.count < FAILURES_REPORTED:
+                continue
+            if self._now() - failures.last_at < FAILURE_REMEMBERED_S:
+                found[_text(recursor)] = failures.error
+        return found
+
+
+def _text(recursor: Address) -> str:
+    host, port = recursor
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,139 @@
+"""Failing recursors are reported, and responses keep to EDNS and to the address family of the question."""
+
+import asyncio
+
+import pytest
+
+from conformance.dns.cases import Catalog
+from conformance.dns.replies import packet
+from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_REMEMBERED_S, FAILURES_REPORTED, RecursorHealth
+from pyconsul_agent.record import replace
+from pyconsul_agent.wire import dns
+from tests.support.memory_net import Recorder
+from tests.unit.dns.server_support import HOST, PORT, RECURSING, UPSTREAM, recursive
+
+EDNS = {"udp_size": 1232}
+
+
+def silence(reply):
+    return []
+
+
+@pytest.mark.parametrize(
+    ("options", "error"), [({"mangle": silence}, "timeout"), ({"rcode": dns.REFUSED}, "it refuses the question")]
+)
+def test_a_recursor_that_keeps_failing_is_reported_until_it_responds(options, error):
+    async def work(setup, upstream):
+        for _ in range(FAILURES_REPORTED):
+            assert setup.server.failing_recursors() == {}
+            await setup.ask("www.example.com.")
+        assert setup.server.failing_recursors() == {f"{UPSTREAM}:53": error}
+        upstream.rcode, upstream.mangle = dns.NOERROR, lambda reply: [reply]
+        await setup.ask("www.example.com.")
+        assert setup.server.failing_recursors() == {}
+
+    recursive(work, **options)
+
+
+def test_a_broken_domain_is_no_failure_of_the_recursor():
+    async def work(setup, upstream):
+        for _ in range(2 * FAILURES_REPORTED):
+            await setup.ask("broken.example.com.")
+        assert setup.server.failing_recursors() == {}
+
+    recursive(work, rcode=dns.SERVFAIL)
+
+
+def test_failures_are_logged_once_and_expire():
+    now, log, recursor = [0.0], Recorder(), ("::1", 53)
+    health = RecursorHealth(lambda: now[0], log)
+    for _ in range(10):
+        health.failed(recursor, "timeout")
+    assert log.lines == [("warn", "recursor failed", {"recursor": "[::1]:53", "error": "timeout"})]
+    assert health.failing([recursor]) == {"[::1]:53": "timeout"}
+    assert health.failing([]) == {}
+    now[0] = FAILURE_REMEMBERED_S
+    assert health.failing([recursor]) == {}
+
+
+@pytest.mark.parametrize("transport", ["udp", "tcp"])
+def test_an_agent_that_is_its_own_recursor_fails_at_once_and_says_so(transport):
+    async def work(setup, upstream):
+        began = asyncio.get_running_loop().time()
+        for _ in range(FAILURES_REPORTED):
+            reply = await getattr(setup, transport)(packet({"name": "www.example.com."}))
+            assert dns.parse_message(reply).rcode == dns.SERVFAIL
+        assert asyncio.get_running_loop().time() - began < 0.5
+        assert setup.server.failing_recursors() == {f"{HOST}:{PORT}": "it is this agent itself"}
+
+    recursive(work, replace(RECURSING, recursors=((HOST, PORT),)))
+
+
+@pytest.mark.parametrize(
+    ("config", "question", "rcode"),
+    [
+        (DNSConfig(), {}, dns.REFUSED),
+        (RECURSING, {}, dns.NOERROR),
+        (RECURSING, {"opcode": 5}, dns.NOTIMP),
+    ],
+    ids=["no recursor", "a recursor without EDNS", "an update"],
+)
+def test_a_response_has_an_opt_record_exactly_if_the_question_has_one(config, question, rcode):
+    async def work(setup, upstream):
+        with_edns = await setup.ask("www.example.com.", edns=EDNS, **question)
+        without = await setup.ask("www.example.com.", **question)
+        assert (with_edns.rcode, [record.type for record in with_edns.additional]) == (rcode, [dns.OPT])
+        assert (without.rcode, list(without.additional)) == (rcode, [])
+
+    recursive(work, config)
+
+
+@pytest.mark.parametrize("name", ["db.service.consul.", "alias.node.consul."])
+@pytest.mark.parametrize(
+    ("address", "asked", "types"),
+    [
+        ("10.1.1.1", "A", [dns.CNAME, dns.A]),
+        ("10.1.1.1", "AAAA", [dns.CNAME]),
+        ("2001:db8::1", "A", [dns.CNAME]),
+        ("2001:db8::1", "AAAA", [dns.CNAME, dns.AAAA]),
+    ],
+)
+def test_a_host_name_leads_only_to_addresses_of_the_family_that_was_asked_for(name, address, asked, types):
+    catalog = Catalog()
+    catalog.register({"Node": "real", "Address": address})
+    catalog.register({"Node": "alias", "Address": "real.node.consul", "Service": {"Service": "db"}})
+
+    async def work(setup, upstream):
+        assert [record.type for record in (await setup.ask(name, asked)).answers] == types
+
+    recursive(work, catalog=catalog)
+
+
+def test_a_foreign_host_name_is_resolved_with_the_type_that_was_asked_for():
+    catalog = Catalog()
+    catalog.register({"Node": "n", "Address": "www.example.com", "Service": {"Service": "db"}})
+
+    async def work(setup, upstream):
+        assert [record.type for record in (await setup.ask("db.service.consul.", "AAAA")).answers] == [dns.CNAME]
+        assert [query.type for query, _ in upstream.seen] == [dns.AAAA]
+
+    recursive(work, catalog=catalog)
+
+
+@pytest.mark.parametrize("type_", ["A", "SRV"])
+@pytest.mark.parametrize("udp_size", [512, 600, 601, 602, 1232])
+def test_a_response_that_is_cut_keeps_its_opt_record_and_its_size_limit(type_, udp_size):
+    catalog = Catalog()
+    for number in range(100):
+        catalog.register({"Node": f"n{number}", "Address": f"10.3.0.{number}", "Service": {"Service": "web"}})
+
+    async def work(setup, upstream):
+        subnet = {"address": "192.0.2.0", "source": 24}
+        question = {"name": "web.service.consul.", "type": type_, "edns": {"udp_size": udp_size, "ecs": subnet}}
+        data = await setup.udp(packet(question))
+        response = dns.parse_message(data)
+        assert 1 < len(response.answers) < 100 and len(data) <= udp_size
+        assert [record.type for record in response.additional].count(dns.OPT) == 1
+
+    recursive(work, catalog=catalog)
