@@ -197,6 +197,7 @@ class Agent:
         self._pipeline = factories.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
         quick = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
         self._http = factories.make_http(options, env, self._pipeline, quick, log)
+        self._logs.watch_debug(self._http.log_requests)
         self._dns = factories.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
         self._ipc = None
         if options.ports.rpc > 0:

@@ -141,6 +141,7 @@ class LogStream:
         self.held_dropped = 0
         self.on_event: Callable[[str, Mapping[str, Any]], None] | None = None
         """Hears every user-visible event with its fields."""
+        self._on_debug: Callable[[bool], None] | None = None
         self._write = write
         self._write_warning = write_warning or write
         self._wall_ns = wall_ns
@@ -157,6 +158,11 @@ class LogStream:
     def set_level(self, level: int) -> None:
         """Change the console's level (reload). Monitors keep their own."""
         self.level = level
+        self._find_threshold()
+
+    def watch_debug(self, callback: Callable[[bool], None]) -> None:
+        """Call `callback` with whether anyone listens at the debug level: now, and after each change of a level."""
+        self._on_debug = callback
         self._find_threshold()
 
     def add_sink(self, write: Callable[[str], None]) -> None:
@@ -212,6 +218,8 @@ class LogStream:
 
     def _find_threshold(self) -> None:
         self.threshold = min((self.level, *(monitor.level for monitor in self._monitors)))
+        if self._on_debug is not None:
+            self._on_debug(self.threshold <= DEBUG)
 
     # --- processors of structlog ----------------------------------------------------------------------------------
 

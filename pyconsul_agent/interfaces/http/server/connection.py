@@ -44,6 +44,7 @@ from pyconsul_agent.interfaces.http.server.rendering import (
     rendered,
 )
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.request_log import Finished, RequestLog, status_of_rendered
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
 from pyconsul_agent.interfaces.http.server.tracing import without_tracing
@@ -66,6 +67,7 @@ class Shared(Protocol):
 
     pipeline: Pipeline
     recorder: Recorder | None
+    request_log: RequestLog | None
     log: Log
     cache: RequestCache
     answers: AnswerBatch
@@ -102,6 +104,7 @@ class Connection(TimedProtocol):
         "_dropped",
         "_ending",
         "_job",
+        "_log_finished",
         "_paused",
         "_reader",
         "_refused",
@@ -125,6 +128,8 @@ class Connection(TimedProtocol):
         """The request of the job, then its response."""
         self._busy = False
         """Whether the job runs, or a shortcut has a request."""
+        self._log_finished: Finished | None = None
+        """Logs the request that a shortcut has."""
         self._refused = False
         self._dropped = 0
         self._closing = False
@@ -199,8 +204,12 @@ class Connection(TimedProtocol):
             answer: bytes | bool | None = None if head is None or head.answer is None else self._cached_answer(head)
             if answer is None and server.shortcuts is not None and server.recorder is None:
                 answer = server.shortcuts.take(data, head, self._done)
+            if answer and server.request_log is not None:
+                self._log_finished = server.request_log.started_unparsed(data, self._client)
             if isinstance(answer, bytes):
                 self._transport.write(answer)
+                if self._log_finished is not None:
+                    self._log_shortcut(answer)
                 self._expect(server.timeouts.idle_s)
                 return True
             if answer:
@@ -220,6 +229,12 @@ class Connection(TimedProtocol):
         if untraced is not None:
             self.data_received(untraced)
         return untraced is not None
+
+    def _log_shortcut(self, answer: bytes | Head) -> None:
+        """Log the request that a shortcut had. If it leaves the request to the pipeline, that logs it instead."""
+        finished, self._log_finished = self._log_finished, None
+        if finished is not None and isinstance(answer, bytes):
+            finished(status_of_rendered(answer))
 
     def _parse(self, data: bytes, *, first: bool, alone: bool) -> None:
         server = self._server
@@ -258,7 +273,7 @@ class Connection(TimedProtocol):
     def _cached_answer(self, head: Head) -> bytes | None:
         answer = self._server.cached_answer(head)
         if answer is not None and self._server.recorder is not None and isinstance(head.target, Target):
-            self._server.recorder(head.request(head.target, self._client))(int(answer.split(b" ", 2)[1]))
+            self._server.recorder(head.request(head.target, self._client))(status_of_rendered(answer))
         return answer
 
     def _drop(self, size: int) -> None:
@@ -368,10 +383,14 @@ class Connection(TimedProtocol):
                         self._expect(server.timeouts.body_s)  # here the handler itself waits for the body
                     request = item.request(target, self._client)
                     answered = None if server.recorder is None else server.recorder(request)
+                    request_log = server.request_log
+                    finished = None if request_log is None else request_log.started(item.method, target, self._client)
                     stamp = server.pipeline.stamp(target, item.headers) if item.cacheable else None
                     response = await server.pipeline.answer(target, request)
                     if answered is not None:
                         answered(response.status)
+                    if finished is not None:
+                        finished(response.status)
                     if stamp is not None and stamp != server.pipeline.stamp(target, item.headers):
                         stamp = None
                     if response.stream is None and is_packed(response, item.headers.get("accept-encoding", "")):
@@ -410,6 +429,8 @@ class Connection(TimedProtocol):
     def _done(self, answer: bytes | Head) -> None:
         """A shortcut has the answer, or leaves the request to the pipeline after all: a `forwarded.Done`."""
         self._busy = False
+        if self._log_finished is not None:
+            self._log_shortcut(answer)
         if self._closing or self._transport is None or self._transport.is_closing():
             return
         if isinstance(answer, Head):

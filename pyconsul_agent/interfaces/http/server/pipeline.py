@@ -58,6 +58,7 @@ CACHED_PARAMETERS = frozenset({
 DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes of before 1.4, whose paths end with a secret."""
+SECRET_PARAMETERS = frozenset({"token", "secret", "code"})
 
 Observe = Callable[[str, str, int, float], None]
 """observe(pattern of the route, method, status, seconds)"""
@@ -331,11 +332,13 @@ def status_of(error: ConsulError) -> int:
     return 503 if isinstance(crossed, LeaderBusy) else 500
 
 
-def redact(request: Request) -> str:
+def redact(request: Request | Target) -> str:
     """The request's path and parameters for a log line, secrets hidden."""
-    parts = [f"{key}={'<hidden>' if key == 'token' else value}" for key, value in request.query.pairs]
+    pairs = request.query.pairs if request.query is not None else ()
+    parts = [f"{key}={'<hidden>' if key.lower() in SECRET_PARAMETERS else value}" for key, value in pairs]
     path = next((f"{start}<hidden>" for start in SECRET_PATHS if request.path.startswith(start)), request.path)
-    return path + ("?" + "&".join(parts) if parts else "")
+    url = path + ("?" + "&".join(parts) if parts else "")
+    return url if url.isprintable() else quote(url, safe="/?&=<>:,@", errors="surrogateescape")
 
 
 def clean_path(path: str) -> str:

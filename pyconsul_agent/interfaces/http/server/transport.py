@@ -23,6 +23,7 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
 from pyconsul_agent.interfaces.http.server.rendering import STOPPING
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.request_log import RequestLog
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 from pyconsul_agent.telemetry.log_limits import LimitLog
@@ -55,6 +56,7 @@ class HTTPServer:
         self.compressor = Compressor(worker)
         self.pipeline = pipeline
         self.recorder: Recorder | None = None
+        self.request_log: RequestLog | None = None
         self.log = log
         self.timeouts = timeouts or Timeouts()
         self._net = net
@@ -147,6 +149,10 @@ class HTTPServer:
         """A counted connection has ended."""
         self._connections.pop(connection, None)
         self._clients.release(client)
+
+    def log_requests(self, is_wanted: bool) -> None:
+        """Switch the debug line for each request on or off. While it is off, requests do not pay for it."""
+        self.request_log = RequestLog(self.pipeline, self.log) if is_wanted else None
 
     def set_connections_per_client(self, limit: int) -> None:
         """Another limit from now on (reload); 0 is none for each, but the bound on all of them stays."""

@@ -1,0 +1,29 @@
+"""The debug log shows each HTTP request once, with its caller and without secrets, whichever path answers it."""
+
+import asyncio
+
+from pyconsul_agent.telemetry.events import DEBUG
+from tests.sim.cluster_support import run_example
+
+
+def test_a_monitor_at_the_debug_level_sees_every_request_and_no_token():
+    async def scenario(run):
+        await run.put("client1", "key", "value")
+        for node in (run.cluster.leader, run.nodes["client1"]):
+            logs = node.agent._logs
+            monitor = logs.monitor(format="modern", level=DEBUG, wake=lambda: None)
+            for _ in range(4):  # the later ones come from the cache or a shortcut
+                await run.ask(node.name, "GET", "/v1/kv/key")
+                await run.ask(node.name, "PUT", "/v1/kv/other", b"secret value")
+            await run.ask(node.name, "GET", "/v1/kv/absent?token=hunter2&x=a%0Ab")
+            await asyncio.sleep(0.1)
+            lines = [line for line in monitor.take() if "Request finished" in line]
+            assert sum("method=GET url=/v1/kv/key " in line and "status=200" in line for line in lines) == 4
+            assert sum("method=PUT url=/v1/kv/other " in line for line in lines) == 4
+            assert len(lines) == 9 and "status=404" in lines[-1] and "token=<hidden>" in lines[-1]
+            assert all("from=10.0.0.101 " in line for line in lines)
+            assert not any(text in line for line in lines for text in ("hunter2", "secret value", "\n"))
+            logs.unmonitor(monitor)
+            assert node.agent._http.request_log is None
+
+    run_example(scenario)
