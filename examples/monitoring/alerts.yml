@@ -15,6 +15,10 @@ groups:
         expr: max by (kind) (consul_agent_findings{severity="unknown", kind!="agent-unobserved"}) > 0
         for: 10m
         annotations: {summary: "{{ $labels.kind }}: the health of an agent is not known"}
+      - alert: ConsulServiceDown
+        expr: max by (service) (consul_health_instances{status="healthy"}) == 0
+        for: 1m
+        annotations: {summary: "{{ $labels.service }} has no healthy instance: `pyconsul status` says why"}
       # Set 3 to your number of servers. They are counted because autopilot removes a dead one, and with it its target.
       - alert: ConsulServerDown
         expr: (sum(up{job="consul"}) or vector(0)) < 3

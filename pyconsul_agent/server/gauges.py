@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance
+from pyconsul_agent.server.service_gauges import ServiceGauges
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import kind_of
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -52,6 +53,7 @@ class ServerMeasures:
         self._sessions = sessions
         self._datacenter = datacenter
         self._committed = 0
+        self._services = ServiceGauges(store)
 
     def read(self) -> Iterator[Gauge]:
         """Every gauge."""
@@ -62,6 +64,7 @@ class ServerMeasures:
             yield "history.failing", float(bool(journal.trouble)), {}
             yield "history.bytes", row_bytes, {}
             yield "history.value_bytes", value_bytes, {}
+        yield from self._services.read()
         watchers = len(self._store().watchers)
         yield "rpc.queries_blocking", watchers, {}
         yield "runtime.watchers", watchers, {}

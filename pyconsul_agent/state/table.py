@@ -113,6 +113,10 @@ class Table(Generic[RowT]):
         """Rows found under `key` in the secondary `index`, in primary key order."""
         return [self.rows[primary] for primary in self._indexes[index].get(key, ())]
 
+    def count_under(self, index: str, key: bytes) -> int:
+        """How many rows `lookup` would return."""
+        return len(self._indexes[index].get(key, ()))
+
     def each(self, index: str, key: bytes) -> Iterable[RowT]:
         """As `lookup`, one row at a time. The table must not change meanwhile."""
         return self._rows_of(self._indexes[index].get(key, ()))

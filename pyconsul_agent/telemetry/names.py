@@ -195,6 +195,10 @@ VARYING = (
     )
     + _all(
         "gauge",
+        (
+            "health.instances",
+            "ours: instances, labels service and status (healthy, failing, maintenance); on servers; 1,000 services",
+        ),
         ("agent.tls.cert.expiry", "seconds until the agent's certificate ends; only where there is one"),
     )
 )

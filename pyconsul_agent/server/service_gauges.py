@@ -1,0 +1,41 @@
+"""The gauge of healthy and failing instances per service."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+
+from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, failing_instances, instance_count
+from pyconsul_agent.state.store import Store
+
+NAME = "health.instances"
+SERVICES_MAX = 1000
+"""Each takes three series, and an agent has 4,096 gauges at most."""
+GONE_SHOWN_READS = 90
+"""A service whose last instance deregisters is shown with zeros for 15 minutes, so that an alert can fire."""
+
+
+class ServiceGauges:
+    """Counts instances by service. `read` is called once in an interval of the metrics."""
+
+    def __init__(self, store: Callable[[], Store]) -> None:
+        self._store = store
+        self._reads = 0
+        self._last_seen: dict[str, int] = {}
+
+    def read(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+        """Yield three gauges for each service. An instance with a warning is healthy, as it is for DNS."""
+        store = self._store()
+        self._reads += 1
+        for key in islice(store.tables.services.index_keys("name"), SERVICES_MAX):
+            self._last_seen[key.decode("utf-8", "surrogateescape")] = self._reads
+        recent = [name for name, read in self._last_seen.items() if self._reads - read < GONE_SHOWN_READS]
+        recent.sort(key=lambda name: -self._last_seen[name])
+        self._last_seen = {name: self._last_seen[name] for name in recent[:SERVICES_MAX]}
+        states = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
+        for name in self._last_seen:
+            failing, drained = states[name, CRITICAL], states[name, MAINTENANCE]
+            yield NAME, instance_count(store, name) - failing - drained, {"service": name, "status": "healthy"}
+            yield NAME, failing, {"service": name, "status": "failing"}
+            yield NAME, drained, {"service": name, "status": "maintenance"}
