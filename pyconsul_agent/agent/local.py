@@ -14,6 +14,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.orders import MAINTENANCE_TYPE
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.virtual_ip import without_assigned
 
@@ -374,8 +375,15 @@ class LocalState:
         return [
             entry.check
             for entry in self.checks.values()
-            if entry.check.service_id == service_id and not entry.deleted and not entry.in_sync and entry.token == token
+            if entry.check.service_id == service_id and not entry.deleted and not entry.in_sync
+            if entry.token == token or _borrows_token(entry)
         ]
+
+    def _secret_of_check(self, entry: CheckEntry) -> str:
+        if not _borrows_token(entry):
+            return self.secret_of(entry.token, from_config=entry.from_config)
+        service = self.services.get(entry.check.service_id)
+        return self._tokens.agent if service is None else self.secret_of(service.token, from_config=service.from_config)
 
     def _register(self, token: str) -> RegisterRequest:
         return RegisterRequest(
@@ -403,7 +411,7 @@ class LocalState:
         if service is not None and (service.deleted or (service.in_sync and service.follows_tags)):
             service = None
         request = replace(
-            self._register(self.secret_of(entry.token, from_config=entry.from_config)),
+            self._register(self._secret_of_check(entry)),
             service=None if service is None else service.service,
             check=entry.check,
             skip_node_update=self.node_in_sync,
@@ -505,3 +513,8 @@ def _normal_check(check: HealthCheck, ignore_output: bool) -> HealthCheck:
         create_index=0,
         modify_index=0,
     )
+
+
+def _borrows_token(entry: CheckEntry) -> bool:
+    """Whether a check is written with the token of its service or node: maintenance by an order has none of its own."""
+    return not entry.token and entry.check.type == MAINTENANCE_TYPE

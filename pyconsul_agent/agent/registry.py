@@ -46,16 +46,11 @@ from pyconsul_agent.structs.checks import (
     type_of,
 )
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.orders import SERVICE_MAINTENANCE, maintenance_check
 from pyconsul_agent.wire.expectations import expectation_problem, new_expectation_problem
 
-NODE_MAINTENANCE = "_node_maintenance"
-SERVICE_MAINTENANCE = "_service_maintenance:"
 REAP_INTERVAL_S = 30.0
 CHECKS_MAX = 16_384
-
-NODE_REASON = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
-SERVICE_REASON = NODE_REASON.replace("node", "service")
-
 
 T = TypeVar("T")
 
@@ -363,31 +358,22 @@ class Registry:
 
     def set_node_maintenance(self, enable: bool, reason: str, token: str) -> None:
         """Put the node in or out of maintenance; a second enable keeps the first reason."""
-        self._maintain(NODE_MAINTENANCE, "Node Maintenance Mode", "", enable, reason or NODE_REASON, token)
+        self._maintain("", enable, reason, token)
 
     def set_service_maintenance(self, service_id: str, enable: bool, reason: str, token: str) -> None:
         """Put a service in or out of maintenance. Raises KeyError when it is not here."""
         if self.state.service(service_id) is None:
             raise KeyError(service_id)
-        identity = SERVICE_MAINTENANCE + service_id
-        self._maintain(identity, "Service Maintenance Mode", service_id, enable, reason or SERVICE_REASON, token)
+        self._maintain(service_id, enable, reason, token)
 
-    def _maintain(self, identity: str, name: str, service_id: str, enable: bool, reason: str, token: str) -> None:
+    def _maintain(self, service_id: str, enable: bool, reason: str, token: str) -> None:
+        row = maintenance_check(self.state.node.name, service_id, reason)
         if not enable:
-            self.remove_check(identity)
+            self.remove_check(row.check_id)
             return
-        known = self.state.check(identity)
+        known = self.state.check(row.check_id)
         if known is not None and (known.service_id, known.status) == (service_id, "critical"):
             return
-        row = HealthCheck(
-            node=self.state.node.name,
-            check_id=identity,
-            name=name,
-            notes=reason,
-            service_id=service_id,
-            status="critical",
-            type="maintenance",
-        )
         self._put_check(row, None, token, from_config=False, persist=True)
 
     # --- reload -----------------------------------------------------------------------------------------------

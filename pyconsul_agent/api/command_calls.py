@@ -59,3 +59,24 @@ def login_code() -> Call[Document]:
 def enrollment(method: str, subject: str, body: Document | None = None) -> Call[Document]:
     """A request about the "tokens", "machines", "rotation" or "credentials" of an enrolled cluster."""
     return writing(method, f"/v1/operator/enrollment/{subject}", document, {}, body)
+
+
+def node_dump(*, is_stale: bool) -> Call[list[Document]]:
+    """Every node with its services and checks."""
+    return reading("/v1/internal/ui/nodes", documents, {}, {"stale": is_stale})
+
+
+def check_changes(node: str, limit: int, *, is_stale: bool) -> Call[Document]:
+    """The newest changes to the checks of a node."""
+    query: Query = {"kind": "check", "node": node, "newest": True, "limit": limit, "stale": is_stale}
+    return reading("/v1/changes", document, {}, query)
+
+
+def node_order(action: str, query: Query) -> Call[Document]:
+    """A change of "maintenance" on any node, or a "deregister"."""
+    return writing("PUT", f"/v1/operator/node/{action}", document, {}).with_query(query)
+
+
+def notification_test() -> Call[Document]:
+    """A test message from the leader to each receiver of notifications."""
+    return writing("POST", "/v1/operator/notifications/test", document, {})

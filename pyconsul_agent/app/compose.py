@@ -11,6 +11,7 @@ from pyconsul_agent.agent.cache import CA_ROOTS
 from pyconsul_agent.agent.coordinates import send_coordinates
 from pyconsul_agent.agent.events import REMOTE_EXEC, Event, Events
 from pyconsul_agent.agent.joining import JoinFailed, join_early, join_once, join_with_own_name
+from pyconsul_agent.agent.orders import OrderTaker
 from pyconsul_agent.agent.persist import lock_data_dir, node_id
 from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
@@ -164,6 +165,8 @@ class Agent:
         self._containers = factories.make_containers(options, env, self._registry, tokens, node.tokens, log)
         self._external = factories.make_external_checks(options, env, node, self._client, self._tls, tokens, log)
         self._cache = factories.make_cache(options, env, node, log)
+        self._orders = OrderTaker(self._registry, node, lambda: tokens.agent, self._sync.server_appeared, log)
+        node.reports.on_orders = self._orders.announce
 
     def _make_interfaces(self) -> None:
         """HTTP, DNS and the legacy RPC over what is there by now."""
@@ -239,6 +242,7 @@ class Agent:
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)
         self._tasks.start(self._registry.run(), "check reaper")
+        self._tasks.start(self._orders.run(), "orders")
         if self._registry.central is not None:
             self._tasks.start(self._registry.central.run(), "central config")
         if self._containers is not None:

@@ -32,6 +32,7 @@ from pyconsul_agent.interfaces.http.keyring import Keyring
 from pyconsul_agent.interfaces.http.kv import KV
 from pyconsul_agent.interfaces.http.metrics import MetricsEndpoints
 from pyconsul_agent.interfaces.http.operator import USAGE, Operator
+from pyconsul_agent.interfaces.http.orders import NodeOrders
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import Peering
 from pyconsul_agent.interfaces.http.query import PreparedQueries
@@ -84,6 +85,8 @@ def routes(
         Coordinates(delegate, defaults, enabled=not options.disable_coordinates),
         EventEndpoints(delegate, events, uuid, defaults),
         Operator(delegate, defaults),
+        NodeOrders(delegate, defaults),
+        Notifications(delegate, defaults),
         Peering(defaults),
         Keyring(delegate, defaults),
         PreparedQueries(delegate, defaults, cache),

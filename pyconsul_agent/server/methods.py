@@ -25,6 +25,7 @@ from pyconsul_agent.server.endpoints.keyring import Keyrings
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.metrics_history import RecordedMetrics
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator, RaftOperator
+from pyconsul_agent.server.endpoints.orders import AgentOrders
 from pyconsul_agent.server.endpoints.peering import Peerings
 from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries
 from pyconsul_agent.server.endpoints.session import Sessions
@@ -82,9 +83,11 @@ def offered(
     )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
+    catalog = Catalog(store, raft, blocking, near, datacenters.names, gate)
     families: Sequence[Family] = (
         Status(raft, raft, core.evidence.stats),
-        Catalog(store, raft, blocking, near, datacenters.names, gate),
+        catalog,
+        AgentOrders(store, catalog, core.lan, env.uuid),
         Health(store, blocking, near),
         KeyValues(store, raft, blocking, now, ready=consistency.ready),
         History(

@@ -66,6 +66,7 @@ from pyconsul_agent.structs.operator import (
     RaftConfigurationResponse,
     RaftStats,
 )
+from pyconsul_agent.structs.orders import OrderOutcome, OrderReport, OrderRequest, Orders
 from pyconsul_agent.structs.peering import IndexedMessages, IndexedPeeredServiceList
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
@@ -262,6 +263,10 @@ KVS_LIST = Method("KVS.List", KeyRequest, IndexedDirEntries)
 KVS_LIST_KEYS = Method("KVS.ListKeys", KeyListRequest, IndexedKeyList)
 KVS_PAGE = Method("KVS.Page", KeyPageRequest, KeyPage)
 """Ours."""
+NOTIFICATION_TEST = Method("Notification.Test", NotificationTestRequest, NotificationTest, write=True, is_ours=True)
+ORDER_FINISH = Method("Order.Finish", OrderReport, Empty, write=True, is_ours=True)
+ORDER_GIVE = Method("Order.Give", OrderRequest, OrderOutcome, write=True, is_ours=True)
+ORDER_TAKE = Method("Order.Take", OrderRequest, Orders, write=True, is_ours=True)
 OPERATOR_AUTOPILOT_GET_CONFIGURATION = Method("Operator.AutopilotGetConfiguration", DCSpecificRequest, AutopilotConfig)
 OPERATOR_AUTOPILOT_SET_CONFIGURATION = Method(
     "Operator.AutopilotSetConfiguration", AutopilotSetConfigRequest, bool, write=True

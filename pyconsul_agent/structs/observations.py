@@ -41,6 +41,8 @@ class Report(GoStruct):
     """Of the certificate that the cluster issued to the sender, in Unix seconds; left out without one."""
     has_probes: bool = later("Probes", default=False)
     """Whether the sender's release checks commits, links and disk writes. 0.3.0 does not."""
+    has_orders: bool = later("Orders", default=False)
+    """Makes the packet no question, but the leader's request to fetch orders."""
 
 
 class Peer(Record, kw_only=True):

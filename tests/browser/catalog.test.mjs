@@ -208,6 +208,24 @@ browse("the same for the agent's own service", async (page) => {
   await page.getByText("Nobody offers own").waitFor();
 });
 
+browse("the same for an instance on another machine, whose agent performs the change", async (page) => {
+  const there = async (path, options) => (await fetch(`${moved}/v1/agent/${path}`, options)).text();
+  await there("service/register", { method: "PUT", body: JSON.stringify({ ID: "far-1", Name: "far", Port: 7000 }) });
+  await open(page, "services/far/instances");
+  await page.getByRole("button", { name: "Take out for maintenance" }).click();
+  await page.getByLabel("Reason").fill("new disk");
+  await page.getByRole("button", { name: "Take it out" }).click();
+  await page.locator(".instance .word.maintenance").first().waitFor();
+  await until(async () => (await there("checks")).includes("new disk"), "its agent has the check");
+  await page.getByRole("button", { name: "Bring back into service" }).click();
+  await page.getByRole("button", { name: "Take out for maintenance" }).waitFor();
+  await until(async () => !(await there("checks")).includes("new disk"), "its agent has removed the check");
+  await page.getByRole("button", { name: "Deregister" }).click();
+  await page.locator("dialog").getByRole("button", { name: "Deregister" }).click();
+  await page.getByText("Nobody offers far").waitFor();
+  await until(async () => !(await there("services")).includes("far-1"), "its agent has removed the service");
+});
+
 browse("another datacenter: the same section, its own services and names", async (page) => {
   await open(page, "services");
   await page.getByLabel("Datacenter").selectOption("dc2");

@@ -15,12 +15,12 @@ from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.checks.definition import with_ids
 from pyconsul_agent.agent.local import LocalState
-from pyconsul_agent.agent.registry import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.wire.go.gotypes import quote
 

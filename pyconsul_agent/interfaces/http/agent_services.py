@@ -26,7 +26,6 @@ from pyconsul_agent.interfaces.http.agent_rights import (
 )
 from pyconsul_agent.interfaces.http.agent_view import (
     HEALTH_STATUS,
-    NODE_MAINTENANCE,
     aggregate,
     check_json,
     content_hash,
@@ -48,6 +47,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import STATUSES, CheckDefinition, CheckType
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.orders import NODE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import NATIVE_WITHOUT_PORT
 from pyconsul_agent.structs.requests import WAIT_DEFAULT
 from pyconsul_agent.structs.service_rules import About, checks_of, faults, service_of

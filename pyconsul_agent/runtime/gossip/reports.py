@@ -67,6 +67,13 @@ class Reports:
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
         """The member and stamp that each running `responds` waits for."""
         self.heard: dict[str, ReceivedReport] = {}
+        self.on_orders: Callable[[], None] | None = None
+        """Is called when a member announces orders for this agent."""
+
+    def announce_orders(self, member: Member) -> None:
+        """Ask a member to fetch its orders from the leader."""
+        packet = REPORT_TYPE + msgpack.encode(Report(sender=self._name, has_orders=True))
+        self._send((member.address, member.port), packet)
 
     def publish(
         self,
@@ -141,7 +148,10 @@ class Reports:
         except DecodeError as error:
             self._log.debug("report ignored", error=error.reason)
             return
-        if report.is_answer:
+        if report.has_orders:
+            if self.on_orders is not None:
+                self.on_orders()
+        elif report.is_answer:
             self._take(report)
         elif self._own is None or self._clock.monotonic() >= self._own_expires:
             return

@@ -1,9 +1,8 @@
 /**
  * Taking instances and nodes out of service, or out of the catalog.
  *
- * An agent is in charge of its own services: what the catalog is told behind its back, it puts right within a minute.
- * How it is done depends on whose the instance is: this agent's own, another agent's, or nobody's ("external", known from
- * the catalog only).
+ * An agent owns its services, and undoes changes that are made only in the catalog. So the request depends on the owner:
+ * this agent, another agent (which the leader passes an order to), or nobody ("external", known from the catalog only).
  */
 
 import { put, url } from "../core/api.js";
@@ -30,7 +29,7 @@ export function ownerOf(node, checks, self) {
 }
 
 /**
- * Whether an agent that we cannot reach from here looks after it.
+ * Whether another agent than this one owns it.
  * @param {Owner} owner
  */
 export function hasAgent(owner) {
@@ -59,6 +58,11 @@ export async function setMaintenance({ node, address, service }, owner, isOn, re
     await put(`${path}?enable=${isOn}&reason=${encodeURIComponent(reason)}`);
     return;
   }
+  if (hasAgent(owner)) {
+    const query = new URLSearchParams({ node, enable: String(isOn), reason, ...(service ? { service } : {}) });
+    await put(`/v1/operator/node/maintenance?${query}`);
+    return;
+  }
   const id = service ? `_service_maintenance:${service}` : "_node_maintenance";
   const check = {
     Node: node,
@@ -72,10 +76,16 @@ export async function setMaintenance({ node, address, service }, owner, isOn, re
   else await tellCatalog("deregister", { Node: node, CheckID: id });
 }
 
-/** @param {Instance} instance @param {Owner} owner */
+/**
+ * @param {Instance} instance
+ * @param {Owner} owner
+ * @returns {Promise<string>} a note, for example that only the catalog was changed
+ */
 export async function deregister({ Node, Service }, owner) {
+  if (hasAgent(owner)) return (await put(url`/v1/operator/node/deregister?node=${Node.Node}&service=${Service.ID}`)).Note;
   if (owner === "own") await put(url`/v1/agent/service/deregister/${Service.ID}`);
   else await tellCatalog("deregister", { Node: Node.Node, ServiceID: Service.ID });
+  return "";
 }
 
 /**

@@ -11,7 +11,7 @@ import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
 import { maintenanceButton } from "./maintenance.js";
-import { attempt } from "./notice.js";
+import { attempt, notice } from "./notice.js";
 import { unknownMark, unknownWord } from "./runs.js";
 import { tagLinks } from "./tags.js";
 
@@ -94,7 +94,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
                 owner,
                 Checks.some((check) => isMaintenance(check) && check.ServiceID === Service.ID),
               ),
-            (may("service", Service.Service) || (owner !== "own" && may("node", Node.Node))) &&
+            (may("service", Service.Service) || (owner === "external" && may("node", Node.Node))) &&
               h(
                 "button",
                 { type: "button", class: "danger", onclick: () => void forget(instance, owner) },
@@ -117,14 +117,11 @@ async function forget(instance, owner) {
         null,
         `${Node.Node} offers ${Service.Service} no longer: clients stop finding it. The process itself goes on running.`,
       ),
-      hasAgent(owner) &&
-        h(
-          "p",
-          null,
-          `The agent on ${Node.Node} registers it again within a minute, unless its configuration changes as well.`,
-        ),
+      hasAgent(owner) && h("p", null, `If the agent on ${Node.Node} is not running, only the catalog is changed.`),
     ],
     action: "Deregister",
   });
-  if (isSure) await attempt(() => deregister(instance, owner), `${Service.ID} is deregistered`);
+  let note = "";
+  const act = async () => void (note = await deregister(instance, owner));
+  if (isSure && (await attempt(act, `${Service.ID} is deregistered`)) && note) notice(note);
 }

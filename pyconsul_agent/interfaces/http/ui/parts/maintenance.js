@@ -1,8 +1,7 @@
 /** Taking a service or a node out of service for a while, and bringing it back. */
 
 import { h } from "../core/view.js";
-import { hasAgent, setMaintenance } from "../model/manage.js";
-import { copyable } from "./copy.js";
+import { setMaintenance } from "../model/manage.js";
 import { openDialog } from "./dialog.js";
 import { attempt } from "./notice.js";
 
@@ -12,7 +11,6 @@ import { attempt } from "./notice.js";
 export function maintenanceButton(what, owner, isOut) {
   const name = what.service ?? what.node;
   const act = async () => {
-    if (hasAgent(owner)) return void tellCommand(what, !isOut);
     const reason = isOut ? "" : await askReason(name);
     if (reason === undefined) return;
     await attempt(
@@ -52,21 +50,6 @@ function askReason(name) {
         h("button", { type: "submit", class: "primary" }, "Take it out"),
         h("button", { type: "button", onclick: () => close() }, "Cancel"),
       ),
-    ),
-  );
-}
-
-/** Only the agent there can do it, so the page says how. @param {What} what @param {boolean} isOn */
-function tellCommand({ node, service }, isOn) {
-  const command = `consul maint -${isOn ? "enable" : "disable"}${service ? ` -service=${service}` : ""}`;
-  return openDialog((close) =>
-    h(
-      "div",
-      { class: "form" },
-      h("h2", { id: "dialog-title" }, `Do this on ${node}`),
-      h("p", { class: "soft" }, "Maintenance belongs to the agent there. Log in to that machine and run:"),
-      copyable(command, "the command"),
-      h("div", { class: "actions" }, h("button", { type: "button", onclick: () => close() }, "Close")),
     ),
   );
 }

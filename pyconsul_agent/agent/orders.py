@@ -1,0 +1,102 @@
+"""Fetches and performs the orders that operators give this agent from other machines."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.registry import Registry
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError, reason_of
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.methods import ORDER_FINISH, ORDER_TAKE
+from pyconsul_agent.structs.orders import (
+    DEREGISTER,
+    DISABLE_MAINTENANCE,
+    ENABLE_MAINTENANCE,
+    Order,
+    OrderReport,
+    OrderRequest,
+)
+from pyconsul_agent.wire.go.gotypes import quote
+
+PAUSE_S = 0.1
+"""Any member can announce orders, so this limits the calls that it can cause."""
+
+
+class OrderRefused(Exception):
+    """The order does not fit this agent's services."""
+
+
+class OrderTaker:
+    """Asks the leader for orders whenever a packet announces some. `resync` starts a full sync with the catalog."""
+
+    def __init__(
+        self, registry: Registry, caller: Caller, agent_token: Callable[[], str], resync: Callable[[], None], log: Log
+    ) -> None:
+        self._registry = registry
+        self._caller = caller
+        self._agent_token = agent_token
+        self._resync = resync
+        self._log = log
+        self._announced = asyncio.Event()
+
+    def announce(self) -> None:
+        """Note that the leader has orders for this agent."""
+        self._announced.set()
+
+    async def run(self) -> None:
+        """Perform orders until cancelled."""
+        node = self._registry.state.node
+        while True:
+            await self._announced.wait()
+            self._announced.clear()
+            request = OrderRequest(datacenter=node.datacenter, node=node.name, token=self._agent_token())
+            try:
+                taken = await self._caller.call(ORDER_TAKE, request)
+                await all_of([self._perform(order) for order in taken.orders])
+            except ConsulError as error:
+                self._log.warn("failed to exchange an operator's order with the leader", error=str(error))
+                self._resync()
+            await sleep(PAUSE_S)
+
+    async def _perform(self, order: Order) -> None:
+        node = self._registry.state.node
+        report = OrderReport(datacenter=node.datacenter, node=node.name, order_id=order.id)
+        try:
+            report = replace(report, note=await self._registry.durably(lambda: self._apply(order)))
+        except OrderRefused as error:
+            report = replace(report, problem=str(error))
+        except OSError as error:
+            report = replace(report, problem=f"The agent of {node.name} cannot store the change: {reason_of(error)}")
+        if report.problem:
+            self._resync()  # the leader has already changed the catalog
+        else:
+            self._log.info("performed an operator's order", action=order.action, service=order.service_id)
+        await self._caller.call(ORDER_FINISH, replace(report, token=self._agent_token()))
+
+    def _apply(self, order: Order) -> str:
+        """Change the registry, and return a note for the operator. Raises OrderRefused."""
+        registry, node = self._registry, self._registry.state.node.name
+        if order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
+            raise OrderRefused(f"The agent of {node} does not know the order {quote(order.action)}. Upgrade it.")
+        enable = order.action == ENABLE_MAINTENANCE
+        if not order.service_id:
+            registry.set_node_maintenance(enable, order.reason, token="")
+            return ""
+        service = registry.state.service(order.service_id)
+        if service is None and order.action == DEREGISTER:
+            return ""
+        if service is None or service.service != order.service_name:
+            raise OrderRefused(f"The agent of {node} no longer has the service {quote(order.service_id)}.")
+        if order.action != DEREGISTER:
+            registry.set_service_maintenance(service.id, enable, order.reason, token="")
+            return ""
+        is_configured = registry.state.services[service.id].from_config
+        registry.remove_service(service.id)
+        if is_configured:
+            return f"The configuration of {node} defines this service, so it returns at the next reload or restart."
+        return ""

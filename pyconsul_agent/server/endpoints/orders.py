@@ -1,0 +1,204 @@
+"""Order.*: the leader passes maintenance and deregistration to the agent that owns the node.
+
+Client agents accept no connections from servers. So the leader sends the target a gossip packet, and the target fetches
+its orders over its own connection. The leader checks the caller's token, and writes the change to the catalog in the
+caller's name when the target has come for the order. The target's own sync then finds nothing left to write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Callable
+from contextlib import suppress
+
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import MutableRecord, field, replace
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.server.acl.catalog import allow_stored
+from pyconsul_agent.server.endpoints.catalog import Catalog
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.state.store import Store, check_key, service_key
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.member import Member, MemberStatus, release_of
+from pyconsul_agent.structs.methods import Empty
+from pyconsul_agent.structs.orders import (
+    BY_AGENT,
+    BY_CATALOG,
+    DEREGISTER,
+    DISABLE_MAINTENANCE,
+    ENABLE_MAINTENANCE,
+    Order,
+    OrderOutcome,
+    OrderReport,
+    OrderRequest,
+    Orders,
+    maintenance_check,
+)
+from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
+from pyconsul_agent.wire.go.gotypes import quote
+
+WAKE_INTERVAL_S = 0.5
+FETCH_TIMEOUT_S = 8.0
+FINISH_TIMEOUT_S = 10.0
+PENDING_MAX = 1024
+
+
+class Pending(MutableRecord, eq=False):
+    """An order on its way. The three events are set in this sequence."""
+
+    node: str
+    order: Order
+    fetched: asyncio.Event = field(default_factory=asyncio.Event)
+    decided: asyncio.Event = field(default_factory=asyncio.Event)
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
+    is_in_catalog: bool = False
+    outcome: OrderOutcome = field(default_factory=OrderOutcome)
+
+
+class AgentOrders(Family):
+    """Holds the orders that this leader is passing on. They are not stored: each lasts as long as its caller waits."""
+
+    def __init__(self, store: Store, catalog: Catalog, lan: GossipPool, uuid: Callable[[], str]) -> None:
+        self._store = store
+        self._catalog = catalog
+        self._lan = lan
+        self._uuid = uuid
+        self._pending: dict[str, Pending] = {}
+
+    @serves(methods.ORDER_GIVE)
+    async def give(self, request: OrderRequest, *, who: ResolvedToken) -> OrderOutcome:
+        """Make a change on a node, through its agent if it has one that runs."""
+        order = request.order
+        if order is None or order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
+            raise RPCError("Unknown order")
+        if order.action == DEREGISTER and not order.service_id:
+            raise RPCError("Must provide service ID")
+        known = self._store.tables.nodes.get(fold(request.node))
+        node = known.node if known is not None else request.node
+        row = self._store.tables.services.get(service_key(node, order.service_id)) if order.service_id else None
+        _authorize(who.authorizer, node, order, row.service.service if row is not None else "")
+        if known is None:
+            return OrderOutcome(problem=f"There is no node {quote(node)} in the catalog.")
+        if order.service_id and row is None:
+            return OrderOutcome(problem=f"{node} has no service with the ID {quote(order.service_id)}.")
+        if row is not None:
+            order = replace(order, service_id=row.service.id, service_name=row.service.service)
+
+        member = self._lan.member(node)
+        if member is None or member.status is not MemberStatus.ALIVE:
+            return await self._without_agent(node, order, who, has_agent=member is not None)
+        if not self._takes_orders(member):
+            problem = f"{node} runs Consul or an earlier pyconsul. Run this on that machine: {_command(order)}"
+            return OrderOutcome(problem=problem)
+        if len(self._pending) >= PENDING_MAX:
+            return OrderOutcome(problem=f"More than {PENDING_MAX} such changes are in progress. Try again.")
+        pending = Pending(node, replace(order, id=self._uuid()))
+        self._pending[pending.order.id] = pending
+        try:
+            return await self._through_agent(member, pending, who)
+        finally:
+            del self._pending[pending.order.id]
+            pending.decided.set()
+
+    @serves(methods.ORDER_TAKE)
+    async def take(self, request: OrderRequest) -> Orders:
+        """Return a node's new orders, once the catalog has their changes."""
+        new = [each for each in self._pending.values() if each.node == request.node and not each.fetched.is_set()]
+        for pending in new:
+            pending.fetched.set()
+        for pending in new:
+            await pending.decided.wait()
+        return Orders(orders=tuple(pending.order for pending in new if pending.is_in_catalog))
+
+    @serves(methods.ORDER_FINISH)
+    async def finish(self, request: OrderReport) -> Empty:
+        """Pass the agent's result to the caller, if that still waits."""
+        pending = self._pending.get(request.order_id)
+        if pending is not None and pending.node == request.node:
+            changed_by = "" if request.problem else BY_AGENT
+            pending.outcome = OrderOutcome(changed_by=changed_by, note=request.note, problem=request.problem)
+            pending.finished.set()
+        return Empty()
+
+    def _takes_orders(self, member: Member) -> bool:
+        heard = self._lan.reports.heard.get(member.name)
+        return bool(release_of(member)) and (heard is None or heard.report.has_probes)
+
+    async def _without_agent(self, node: str, order: Order, who: ResolvedToken, *, has_agent: bool) -> OrderOutcome:
+        if has_agent and order.action != DEREGISTER:
+            problem = f"The agent of {node} is not running, and would undo the change when it returns."
+            return OrderOutcome(problem=problem)
+        await self._write_catalog(node, order, who)
+        if has_agent:
+            note = f"The agent of {node} is not running, so only the catalog was changed. If the agent returns, it "
+            return OrderOutcome(changed_by=BY_CATALOG, note=f"{note}registers the service again.")
+        return OrderOutcome(changed_by=BY_CATALOG, note=f"{node} has no agent, so only the catalog was changed.")
+
+    async def _through_agent(self, member: Member, pending: Pending, who: ResolvedToken) -> OrderOutcome:
+        node, order = pending.node, pending.order
+        for _ in range(round(FETCH_TIMEOUT_S / WAKE_INTERVAL_S)):
+            self._lan.reports.announce_orders(member)
+            if await _is_set_within(pending.fetched, WAKE_INTERVAL_S):
+                break
+        else:
+            return OrderOutcome(
+                problem=f"The agent of {node} did not respond within {FETCH_TIMEOUT_S:.0f} s, and nothing was changed. "
+                f"See `troubleshoot`, or run this on that machine: {_command(order)}"
+            )
+        await self._write_catalog(node, order, who)
+        pending.is_in_catalog = True
+        pending.decided.set()
+        if await _is_set_within(pending.finished, FINISH_TIMEOUT_S):
+            return pending.outcome
+        return OrderOutcome(
+            problem=f"The catalog was changed, but the agent of {node} has not confirmed that it stored the change. "
+            "If it has not, it undoes the change within two minutes."
+        )
+
+    async def _write_catalog(self, node: str, order: Order, who: ResolvedToken) -> None:
+        check = maintenance_check(node, order.service_id, order.reason)
+        is_in_maintenance = self._store.tables.checks.get(check_key(node, check.check_id)) is not None
+        if order.action == DEREGISTER:
+            await self._catalog.deregister(DeregisterRequest(node=node, service_id=order.service_id), who=who)
+        elif order.action == DISABLE_MAINTENANCE and is_in_maintenance:
+            await self._catalog.deregister(DeregisterRequest(node=node, check_id=check.check_id), who=who)
+        elif order.action == ENABLE_MAINTENANCE and not is_in_maintenance:
+            await self._catalog.register(RegisterRequest(node=node, skip_node_update=True, check=check), who=who)
+
+
+def _authorize(rights: Authorizer, node: str, order: Order, service_name: str) -> None:
+    """Require what the agent's own endpoints require. Raises PermissionDenied.
+
+    Only a caller who may read the node learns that it lacks a service.
+    """
+    if not order.service_id:
+        allow(rights.node_write(node), "node:write", node)
+    elif not service_name:
+        allow(rights.node_read(node), "service:write", order.service_id)
+    else:
+        allow_stored(rights, service_name, order.service_id)
+
+
+async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
+
+
+def _command(order: Order) -> str:
+    """Return the command that makes the change on the node's own machine."""
+    if order.action == DEREGISTER:
+        return shlex.join(["consul", "services", "deregister", f"-id={order.service_id}"])
+    words = ["consul", "maint", "-enable" if order.action == ENABLE_MAINTENANCE else "-disable"]
+    if order.service_id:
+        words.append(f"-service={order.service_id}")
+    if order.reason:
+        words.append(f"-reason={order.reason}")
+    return shlex.join(words)
