@@ -212,6 +212,7 @@ METHODS: Mapping[str, Access] = {
     "KVS.List": _READ_FILTERED,
     "KVS.ListKeys": VALID.judged(_WHOLE_KEYS),
     "KVS.Page": VALID.judged(_WHOLE_KEYS),
+    "Notification.Test": OPERATOR_WRITE,
     "Operator.AutopilotGetConfiguration": _AUTOPILOT_READ,
     "Operator.AutopilotSetConfiguration": _AUTOPILOT_WRITE,
     "Operator.AutopilotState": _AUTOPILOT_READ,

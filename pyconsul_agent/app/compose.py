@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.agent.cache import CA_ROOTS
@@ -37,6 +37,7 @@ from pyconsul_agent.app.settings import (
     tls_settings,
 )
 from pyconsul_agent.client.node import ClientNode
+from pyconsul_agent.config.notifications import parse_receivers
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.base import Env
@@ -53,6 +54,7 @@ from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
+from pyconsul_agent.structs.notifications import Receiver
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
@@ -139,13 +141,15 @@ class Agent:
             sync=self._sync,
             strain=self._metrics.strain,
             http=lambda: self._http,
+            failing_recursors=self._failing_recursors,
             join_error=lambda: self._joins.lan.error,
             reload_error=lambda: self._reloader.error,
             enrollment=self._enrollment,
         )
         self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
         self._make_interfaces()
-        poster = HTTPPoster(factories.make_client(env, AgentTLS()))  # the agent's certificate is not for them
+        self._handler_client = factories.make_client(env, AgentTLS())  # the agent's certificate is not for handlers
+        poster = HTTPPoster(self._handler_client)
         self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(
             reread, env.blocking, self._registry, self._log, self._take_over, SystemdNotifier(env.environ)
@@ -229,6 +233,7 @@ class Agent:
         self._log.info(options.presented.summary)
         with locating(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
+            receivers = parse_receivers(options.notifications)
             self._registry.kept.load()
             load(self._registry, Definitions(options.services, options.checks))
         self._tasks.start(self._registry.kept.run(), "statuses of checks")
@@ -252,6 +257,7 @@ class Agent:
             self._tasks.start(self._external.run(), "external checks")
         self._tasks.start(self._certificates.run(), "certificates")
         self._tasks.start(self._findings.run(), "findings")
+        self._notify(receivers)
         if options.server and options.connect.enabled and options.presented.servers_cache_roots:
             roots = self._cache.prefetch(CA_ROOTS, DCSpecificRequest(datacenter=options.datacenter))
             self._tasks.start(roots, "first CA roots")
@@ -395,6 +401,8 @@ class Agent:
         self._log.event("shutdown_requested")
         await self._tasks.close()
         await self._watches.stop()
+        if not isinstance(self.delegate, ClientNode):
+            await self.delegate.notifier.close()
         if self._ipc is not None:
             await self._ipc.stop()
         await self._grpc.stop()
@@ -438,6 +446,7 @@ class Agent:
         options = reloaded(self.options, fresh)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
+        receivers = parse_receivers(options.notifications)
         try:
             contexts = self._contexts(options)
         except ConfigError as error:
@@ -471,6 +480,18 @@ class Agent:
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
         self._watches.exchange(watches)
+        self._notify(receivers)
+
+    def _failing_recursors(self) -> dict[str, str]:
+        return self._dns.failing_recursors()
+
+    def _notify(self, receivers: Sequence[Receiver]) -> None:
+        """Send notifications to these receivers, if this is a server."""
+        if not isinstance(self.delegate, ClientNode):
+            from pyconsul_agent.app.notifications import post_notification
+
+            post = functools.partial(post_notification, self._handler_client)
+            self.delegate.notifier.use(receivers, post, self._findings.latest)
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """The sections of `consul info`."""

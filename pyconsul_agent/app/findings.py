@@ -68,6 +68,7 @@ class FindingSources(Record, kw_only=True):
     sync: AntiEntropy
     strain: Strain
     http: Callable[[], HTTPServer]
+    failing_recursors: Callable[[], dict[str, str]]
     join_error: Callable[[], str]
     reload_error: Callable[[], str]
     enrollment: Enrollment | None
@@ -129,6 +130,10 @@ class Findings:
                 self._reused_until = clock() + REUSED_S * self._scale
         return self._ledger.visible(may_read)
 
+    def latest(self) -> tuple[Finding, ...]:
+        """Return the findings of the last check, unfiltered."""
+        return self._ledger.findings
+
     def note_node_write(self, secret: str, is_allowed: bool) -> None:
         """The servers have accepted or denied a write of this node."""
         self._denied_secret = None if is_allowed else secret
@@ -148,6 +153,7 @@ class Findings:
             seen = await self._disk.observe(seen)
         if not isinstance(node, ClientNode):
             seen = replace(seen, server=await node.observer.observe())
+            seen = replace(seen, failing_receivers=node.notifier.failing_receivers())
         seen = replace(
             self._with_strain(seen),
             has_leader_report=seen.server.leads or any(self._reports_leading(member) for member in others),
@@ -273,6 +279,7 @@ class Findings:
             seen,
             lacks_descriptors=sources.strain.lacks_descriptors(now),
             limits_reached=limits,
+            failing_recursors=sources.failing_recursors(),
             loop_late_s=sources.strain.loop_late_s(now),
             reload_error=sources.reload_error(),
             renewal_error=sources.enrollment.renewal_error() if sources.enrollment else "",

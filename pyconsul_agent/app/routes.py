@@ -31,6 +31,7 @@ from pyconsul_agent.interfaces.http.intention import Intentions
 from pyconsul_agent.interfaces.http.keyring import Keyring
 from pyconsul_agent.interfaces.http.kv import KV
 from pyconsul_agent.interfaces.http.metrics import MetricsEndpoints
+from pyconsul_agent.interfaces.http.notifications import Notifications
 from pyconsul_agent.interfaces.http.operator import USAGE, Operator
 from pyconsul_agent.interfaces.http.orders import NodeOrders
 from pyconsul_agent.interfaces.http.params import Defaults

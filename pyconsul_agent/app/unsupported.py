@@ -30,6 +30,8 @@ OF_CA = ("connect.ca_provider", "connect.ca_config")
 def without_effect(options: Options) -> list[str]:
     """A line for each option that is set and does nothing here."""
     lines = [f"{name} is set, but has no effect in this version" for name in WITHOUT_EFFECT if _is_set(options, name)]
+    if options.notifications and not options.server:
+        lines.append("notifications is set, but has no effect on a client agent: set it on the servers")
     return [*lines, *ca_warnings(options), *_ports_without_certificate(options), *_services_without_address(options)]
 
 

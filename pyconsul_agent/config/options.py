@@ -552,6 +552,7 @@ class Options(Record, kw_only=True):
     old_scripts: tuple[str, ...] = derived(())
     """Where files have checks in the form that they had before 1.0, `script`."""
     watches: tuple[Raw, ...] = blocks(reloads=True)
+    notifications: tuple[Raw, ...] = blocks(reloads=True)
     config_entries: Raw = block()
 
     # log and metrics

@@ -37,6 +37,7 @@ def confined(options: Options) -> Options:
         services=(),
         checks=(),
         watches=(),
+        notifications=(),
         register_containers="",
         external_checks=ExternalCheckOptions(),
         backup=BackupOptions(interval=0.0),

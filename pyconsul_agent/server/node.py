@@ -44,6 +44,7 @@ from pyconsul_agent.server.leader.server_health import ServerState, if_recent
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
+from pyconsul_agent.server.notifications.notifier import Notifier
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
@@ -109,6 +110,8 @@ class ServerNode(ServerDelegate):
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
         if self._enrolling is not None:
             methods.endpoints.extend(self._enrolling.endpoints())
+        self.notifier = Notifier(core, lambda: core.raft.is_leader and self._leader.ready)
+        methods.endpoints.extend(self.notifier.endpoints())
         self._leader: LeaderLoop = make_leader_loop(
             core, autopilot, timers, methods, access, self._leader_wait.news, self._enrolling
         )

@@ -59,6 +59,7 @@ from pyconsul_agent.structs.intention_requests import (
 )
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.metrics_history import MetricsHistory
+from pyconsul_agent.structs.notifications import NotificationTest, NotificationTestRequest
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
     AutopilotHealthReply,

@@ -181,6 +181,10 @@ class Observations(Record, kw_only=True):
     lacks_descriptors: bool = False
     limits_reached: tuple[str, ...] = ()
     """The configuration keys of the limits that have recently refused a request."""
+    failing_recursors: Mapping[str, str] = field(default_factory=dict)
+    """The last errors, by address."""
+    failing_receivers: Mapping[str, str] = field(default_factory=dict)
+    """The receivers of notifications that have not accepted a message, and why."""
     loop_late_s: float = 0.0
     reload_error: str = ""
     renewal_error: str = ""

@@ -51,6 +51,9 @@ KINDS: Mapping[str, Kind] = {
     ),
     "event-loop-late": Kind("Give the agent more processor time, and check that its machine does not swap."),
     "limit-reached": Kind("The agent's log names the client. Fix that program, or raise the limit and reload."),
+    "recursor-failing": Kind(
+        "Check that DNS server, and that it does not forward to this agent. Or change `recursors` and reload."
+    ),
     "ca-expired": _NEW_CA,
     "ca-not-yet-valid": _CHECK_CLOCK,
     "certificate-expired": _NEW_CERTIFICATE,
@@ -112,6 +115,9 @@ KINDS: Mapping[str, Kind] = {
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
     "backup-copy-failing": Kind("Check backup.s3, the credentials and the store. Local backups continue meanwhile."),
     "log-set-aside": Kind("Check that disk and the kernel's log. When the server has caught up, delete the directory."),
+    "notifications-failing": Kind(
+        "Check the receiver and its URL, then run `notify test`. The messages wait, and are sent when it works.", HOLD_S
+    ),
     "data-set-aside": Kind("Take what you need from it, as the manual's page on restoring says, and delete it."),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),

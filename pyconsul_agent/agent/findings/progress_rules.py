@@ -84,6 +84,10 @@ def applications(seen: Observations) -> Iterator[Fault]:
             yield Fault("limit-reached", CRITICAL, seen.node, f"It refuses connections because of {key}.", key)
         else:
             yield Fault("limit-reached", WARNING, seen.node, f"It refuses requests because of {key}.", key)
+    for recursor, error in seen.failing_recursors.items():
+        yield Fault("recursor-failing", WARNING, seen.node, f"Its DNS recursor {recursor} fails ({error}).", recursor)
+    for receiver, error in seen.failing_receivers.items():
+        yield Fault("notifications-failing", WARNING, "", f"Messages to {receiver} fail ({error}).", receiver)
     if seen.loop_late_s:
         summary = f"Its event loop is repeatedly late, by up to {seen.loop_late_s:.1f} s. All requests wait that long."
         yield Fault("event-loop-late", WARNING, seen.node, summary)

@@ -10,13 +10,11 @@ from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.member import OURS, Member, release_of
+from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import format_duration
-
-NODE_MAINTENANCE = "_node_maintenance"
-SERVICE_MAINTENANCE = "_service_maintenance:"
 
 
 class AgentMember(GoStruct):

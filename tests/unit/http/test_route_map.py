@@ -10,6 +10,7 @@ OURS |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "l
 OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
 OURS |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
 OURS |= {f"/v1/operator/enrollment/{name}" for name in ("removal-plan", "retirement")}
+OURS |= {"/v1/operator/node/maintenance", "/v1/operator/node/deregister", "/v1/operator/notifications/test"}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
 /v1/session/create PUT

@@ -1,0 +1,1 @@
+"""Notifications about failing services, nodes and findings (docs/guides/notifications.md)."""

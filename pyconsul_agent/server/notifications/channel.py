@@ -1,0 +1,151 @@
+"""Tracks and delivers the notifications of one receiver.
+
+The leader stores an incident before it sends the first message, and records each delivery afterwards. A leader that
+fails in between leaves the row as it was, so its successor sends the same message again, with the same ID.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.notifications.episodes import Episodes
+from pyconsul_agent.server.notifications.incidents import IncidentRows
+from pyconsul_agent.server.notifications.messages import Message, render
+from pyconsul_agent.server.notifications.problems import is_worse, problems_for, resolution_of
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.diagnosis import CRITICAL
+from pyconsul_agent.structs.notifications import FINDING, FIRING, RESOLVED, Incident, Problem, Receiver
+from pyconsul_agent.wire.go.gotime import format_time
+
+Post = Callable[[str, Message], Awaitable[str]]
+"""Sends a message to a URL within a time limit. Returns why it failed, without the URL, or an empty text."""
+
+POLL_S = 1.0
+RETRY_S, RETRY_S_MAX = 1.0, 60.0
+INCIDENTS_MAX = 1000
+LEADERLESS_S_MIN = 15.0
+"""Longer than an ordinary election."""
+
+
+class Channel:
+    """One receiver's timers, incidents and delivery. `is_leading` says that this server leads and has caught up."""
+
+    def __init__(self, receiver: Receiver, core: Core, post: Post, is_leading: Callable[[], bool]) -> None:
+        self.receiver = receiver
+        self.rows = IncidentRows(core.store, core.raft, receiver)
+        self._core = core
+        self._post = post
+        self._is_leading = is_leading
+        self._episodes = Episodes(receiver.after_s)
+        self._writing = asyncio.Lock()
+        """Held from reading a row to storing its change, so that delivery and tracking lose none of each other's."""
+        self._lost_leader: Incident | None = None
+        """Kept in memory, since nothing can be stored without a leader."""
+        self._error = ""
+        self._failures: Counter[str] = Counter()
+
+    @property
+    def error(self) -> str:
+        """Why the last message was not delivered, while this server still has one to deliver."""
+        return self._error if self._undelivered() else ""
+
+    def observe(self, problems: Sequence[Problem]) -> None:
+        """Advance the timers."""
+        reported = [incident.problem for incident in self.rows.all() if not incident.resolved_at]
+        wanted = problems_for(self.receiver, problems, self._core.store)
+        self._episodes.update(wanted, reported, self._core.env.clock.monotonic())
+
+    def observe_leader(self, leaderless_s: float, *, is_reporter: bool) -> None:
+        """Open or resolve the incident about a missing leader. `leaderless_s` is 0 while there is one."""
+        incident, name = self._lost_leader, self._core.config.node_name
+        if incident is None and is_reporter and leaderless_s >= max(self.receiver.after_s, LEADERLESS_S_MIN):
+            summary = f"The server {name} knows no leader. Nothing can be written, and failing checks go unnoticed."
+            details = ("Run `troubleshoot` on a server.",)
+            problem = Problem(kind=FINDING, name="no-leader", severity=CRITICAL, summary=summary, details=details)
+            self._lost_leader = self.new_incident(problem, leaderless_s)
+        elif incident is not None and not incident.resolved_at and not leaderless_s:
+            self._lost_leader = replace(incident, resolved_at=self._time(), resolution="There is a leader again.")
+
+    async def record(self) -> None:
+        """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
+        now, store = self._core.env.clock.monotonic(), self._core.store
+        async with self._writing:
+            for incident in self.rows.all():
+                if incident.resolved_at:
+                    continue
+                current = self._episodes.current(incident.problem.key)
+                if current is not None and is_worse(current.severity, incident.problem.severity):
+                    await self.rows.put(replace(incident, problem=current))
+                elif self._episodes.has_calmed(incident.problem.key, now):
+                    resolution = resolution_of(incident.problem, store)
+                    await self.rows.put(replace(incident, resolved_at=self._time(), resolution=resolution))
+            for episode in self._episodes.due():
+                if len(self.rows.all()) < INCIDENTS_MAX:
+                    await self.rows.put(self.new_incident(episode.problem, now - episode.bad_since))
+
+    def new_incident(self, problem: Problem, age_s: float = 0.0) -> Incident:
+        """Return an incident with a new ID."""
+        return Incident(id=self._core.env.uuid(), problem=problem, since=self._time(age_s))
+
+    async def send(self, status: str, incident: Incident) -> str:
+        """Send one message. Return why it failed, or an empty text."""
+        config = self._core.config
+        message = render(self.receiver.format, status, incident, datacenter=config.datacenter, sender=config.node_name)
+        return await self._post(self.receiver.url, message)
+
+    async def deliver(self) -> None:
+        """Send what is waiting, until cancelled."""
+        failed_in_a_row = 0
+        while True:
+            waiting = self._undelivered()
+            self._failures = Counter({incident.id: self._failures[incident.id] for incident in waiting})
+            if not waiting:
+                await sleep(POLL_S)
+                continue
+            # The oldest first, but one message that the receiver rejects must not hold up the others.
+            incident = min(waiting, key=lambda each: self._failures[each.id])
+            if await self._deliver(incident):
+                failed_in_a_row = 0
+                continue
+            self._failures[incident.id] += 1
+            await sleep(backoff_s(failed_in_a_row, RETRY_S, RETRY_S_MAX))
+            failed_in_a_row += 1
+
+    def _undelivered(self) -> list[Incident]:
+        incidents = [*filter(None, [self._lost_leader]), *(self.rows.all() if self._is_leading() else ())]
+        return [each for each in incidents if each.resolved_at or each.delivered_severity != each.problem.severity]
+
+    async def _deliver(self, incident: Incident) -> bool:
+        status = RESOLVED if incident.delivered_severity == incident.problem.severity else FIRING
+        error = await self.send(status, incident)
+        if error and error != self._error:
+            self._core.log.warn("failed to send a notification", receiver=self.receiver.label, error=error)
+        self._error = error
+        if error:
+            return False
+        try:
+            await self._mark_delivered(status, incident)
+        except ConsulError as failure:
+            self._core.log.warn("failed to record a sent notification, so it is sent again", error=str(failure))
+            return False
+        return True
+
+    async def _mark_delivered(self, status: str, sent: Incident) -> None:
+        if self._lost_leader is not None and self._lost_leader.id == sent.id:
+            self._lost_leader = None if status == RESOLVED else replace(self._lost_leader, delivered_severity=CRITICAL)
+            return
+        async with self._writing:
+            if status == RESOLVED:
+                await self.rows.delete(sent)
+            elif (stored := self.rows.get(sent.id)) is not None:
+                await self.rows.put(replace(stored, delivered_severity=sent.problem.severity))
+
+    def _time(self, ago_s: float = 0.0) -> str:
+        return format_time(GoTime(int(self._core.env.clock.wall_ns() / 1e9 - ago_s)))

@@ -1,0 +1,135 @@
+"""Runs a server's notifications: one loop that looks for problems, and a channel for each receiver."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.serf.consul import ROLE_SERVER
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.notifications.channel import Channel, Post
+from pyconsul_agent.server.notifications.incidents import PREFIX, delete_row, receiver_id
+from pyconsul_agent.server.notifications.problems import current_problems
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.diagnosis import Finding
+from pyconsul_agent.structs.member import MemberStatus, release_of
+from pyconsul_agent.structs.notifications import (
+    TEST,
+    NotificationTest,
+    NotificationTestRequest,
+    Problem,
+    Receiver,
+    ReceiverResult,
+)
+
+INTERVAL_S = 1.0
+IDLE_INTERVAL_S = 60.0
+ORPHANS_KEPT_S = 3600.0
+"""How long a leader leaves the incidents of receivers that it does not know. It may be reloaded soon."""
+
+
+class Notifier(Family):
+    """Sends notifications while this server leads, and about a missing leader while it does not."""
+
+    def __init__(self, core: Core, is_leading: Callable[[], bool]) -> None:
+        self._core = core
+        self._is_leading = is_leading
+        self._log = core.log.named("notifications")
+        self._tasks = TaskOwner(self._log)
+        self._channels: dict[Channel, asyncio.Task[None]] = {}
+        self._tracking: asyncio.Task[None] | None = None
+        self._recording: asyncio.Task[None] | None = None
+        self._leader_seen_at = self._orphans_since = core.env.clock.monotonic()
+
+    def use(self, receivers: Sequence[Receiver], post: Post, findings: Callable[[], Sequence[Finding]]) -> None:
+        """Send to these receivers from now on. One that has not changed keeps its timers."""
+        wanted = {receiver_id(receiver): receiver for receiver in receivers}.values()
+        for channel in [channel for channel in self._channels if channel.receiver not in wanted]:
+            self._channels.pop(channel).cancel()
+        for receiver in wanted:
+            if all(channel.receiver != receiver for channel in self._channels):
+                channel = Channel(receiver, self._core, post, self._is_leading)
+                self._channels[channel] = self._tasks.start_task(channel.deliver(), "notification delivery")
+        if self._tracking is not None:
+            self._tracking.cancel()
+        self._leader_seen_at = self._core.env.clock.monotonic()
+        self._tracking = self._tasks.start_task(self._track(findings), "notification tracking")
+
+    async def close(self) -> None:
+        """Stop tracking and sending."""
+        await self._tasks.close()
+
+    def failing_receivers(self) -> dict[str, str]:
+        """Return the receivers that have not accepted a waiting message, with the errors."""
+        return {channel.receiver.label: channel.error for channel in self._channels if channel.error}
+
+    @serves(methods.NOTIFICATION_TEST)
+    async def test(self, request: NotificationTestRequest) -> NotificationTest:
+        """Send a test message to every receiver, whatever its filters."""
+        name = self._core.config.node_name
+        problem = Problem(kind=TEST, name=TEST, summary=f"This is a test message from the leader {name}.")
+        channels = list(self._channels)
+        errors = await asyncio.gather(*(channel.send(TEST, channel.new_incident(problem)) for channel in channels))
+        pairs = zip(channels, errors, strict=True)
+        results = tuple(ReceiverResult(receiver=channel.receiver.label, error=error) for channel, error in pairs)
+        return NotificationTest(sender=name, results=results)
+
+    async def _track(self, findings: Callable[[], Sequence[Finding]]) -> None:
+        while True:
+            await sleep(INTERVAL_S if self._channels else IDLE_INTERVAL_S)
+            self._observe_leader()
+            raft = self._core.raft
+            # Without a leader the catalog stands still, and a server that is catching up sees the past.
+            if not (raft.leader_id and raft.settled and raft.has_caught_up):
+                continue
+            problems = current_problems(self._core.store, findings()) if self._channels else ()
+            for channel in self._channels:
+                channel.observe(problems)
+            if not self._is_leading():
+                self._orphans_since = self._core.env.clock.monotonic()
+            elif self._recording is None or self._recording.done():
+                # In a task of its own, so that stalled commits do not stop the timers. Only one runs at a time: a
+                # second one would store the incidents again that the first is still waiting for.
+                self._recording = self._tasks.start_task(self._record(), "notification incidents")
+
+    def _observe_leader(self) -> None:
+        core, now = self._core, self._core.env.clock.monotonic()
+        if core.raft.leader_id:
+            self._leader_seen_at = now
+        leaderless_s = now - self._leader_seen_at
+        is_reporter = bool(leaderless_s) and self._is_first_server()
+        for channel in self._channels:
+            channel.observe_leader(leaderless_s, is_reporter=is_reporter)
+
+    def _is_first_server(self) -> bool:
+        """Return whether no living server comes before this one by name, so that only one of them reports."""
+        own_name = self._core.config.node_name
+        return not any(
+            member.name < own_name and member.status is MemberStatus.ALIVE and release_of(member)
+            for member in self._core.lan.members()
+            if member.tags.get("role") == ROLE_SERVER
+        )
+
+    async def _record(self) -> None:
+        try:
+            for channel in list(self._channels):
+                await channel.record()
+            await self._delete_orphans()
+        except ConsulError as error:
+            self._log.warn("failed to store an incident", error=str(error))
+
+    async def _delete_orphans(self) -> None:
+        core, now = self._core, self._core.env.clock.monotonic()
+        known = tuple(channel.rows.prefix for channel in self._channels)
+        rows = core.store.tables.system_metadata.scan(fold(PREFIX))
+        orphans = [row.key for row in rows if not row.key.startswith(known)]
+        if not orphans:
+            self._orphans_since = now
+        elif now - self._orphans_since >= ORPHANS_KEPT_S:
+            for key in orphans:
+                await delete_row(core.raft, key)

@@ -1,0 +1,167 @@
+"""Every outage that lasts for `after` is reported and resolved, through changes of leader and failures of receivers."""
+
+import asyncio
+import json
+
+import pytest
+
+from pyconsul_agent.env.base import serve_streams
+from pyconsul_agent.raft import replication
+from tests.sim.enrollment_support import simulate
+from tests.sim.oracle_support import HEARTBEAT_S, SETTINGS
+from tests.support.acl_cluster import API
+from tests.support.tiers import in_full
+
+AFTER_S = 10
+SECRET_PATH = "/hook/s3cr3t"
+
+
+@pytest.fixture(autouse=True)
+def few_heartbeats(monkeypatch):
+    monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
+
+
+class Receiver:
+    """A web hook. With `status` None it accepts the connection and never responds."""
+
+    def __init__(self):
+        self.status = 200
+        self.accepted = []
+
+    async def serve(self, reader, writer):
+        head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        length = int(head.lower().partition("content-length: ")[2].split()[0])
+        message, status = json.loads(await reader.readexactly(length)), self.status
+        if status is None:
+            await reader.read()
+        else:
+            writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % status)
+        if status == 200:
+            self.accepted.append(message)
+        writer.close()
+
+    def about(self, kind, name):
+        """Return the distinct messages about a subject, in the order of their first arrival."""
+        return list(
+            {each["ID"]: each for each in self.accepted if (each["Kind"], each["Name"]) == (kind, name)}.values()
+        )
+
+    def statuses(self, kind, name):
+        return [each["Status"] for each in self.about(kind, name)]
+
+
+class Watched:
+    """An enrolled cluster whose client agent has the service `web`."""
+
+    def __init__(self, site, receiver, client):
+        self.site, self.receiver, self.client = site, receiver, client
+
+    async def register(self, name):
+        check = {"TTL": "10h", "Status": "passing"}
+        await self.at_client("PUT /v1/agent/service/register", {"Name": name, "Check": check})
+
+    async def at_client(self, line, body=None):
+        await API(self.site.env.net, self.client).ok(line, body, token=self.token)
+
+    async def set(self, word, name="web"):
+        await self.at_client(f"PUT /v1/agent/check/{word}/service:{name}?note=disk+full")
+
+    async def until(self, kind, name, statuses, within_s=90):
+        await self.site.cluster.until(f"{statuses}", lambda: self.receiver.statuses(kind, name) == statuses, within_s)
+
+
+def run(scenario, seed=1, **settings):
+    async def whole(site):
+        receiver = Receiver()
+        listener = await serve_streams(site.world.network.host("10.0.9.9"), receiver.serve, "10.0.9.9", 80)
+        block = {"url": f"http://10.0.9.9{SECRET_PATH}", "after": f"{AFTER_S}s", "severity": "critical", **settings}
+        site.secrets.add(SECRET_PATH)
+        *_, client = await site.whole(**SETTINGS, disable_coordinates=True, notifications=[block])
+        watched = Watched(site, receiver, client)
+        watched.token = site.admin
+        await watched.register("web")
+        await scenario(watched)
+        await listener.close()
+
+    simulate(whole, seed=seed)
+
+
+@pytest.mark.heavy
+def test_an_outage_is_reported_after_its_time_and_a_short_one_is_not():
+    async def scenario(watched):
+        await watched.set("fail")
+        await asyncio.sleep(AFTER_S - 2)
+        await watched.set("pass")
+        await asyncio.sleep(3)
+        await watched.set("fail")
+        await asyncio.sleep(AFTER_S - 1)
+        assert watched.receiver.accepted == []
+        await watched.until("service", "web", ["firing"], within_s=4)
+        await watched.set("pass")
+        await watched.until("service", "web", ["firing", "resolved"], within_s=AFTER_S + 4)
+        firing, resolved = watched.receiver.accepted
+        assert firing["Details"] == ["web on n4 is critical: disk full"]
+        assert resolved["Summary"] == "Service web has recovered: 1 of 1 instances pass."
+        assert firing["Incident"] == resolved["Incident"]
+
+        tested = await watched.site.ok("POST /v1/operator/notifications/test", at=watched.client)
+        assert tested["Results"] == [{"Receiver": "notifications[0] (10.0.9.9)", "Error": ""}]
+        assert SECRET_PATH not in json.dumps(await watched.site.ok("GET /v1/agent/self"))
+
+        await watched.register("db")
+        watched.client.kill()
+        await watched.until("node", "n4", ["firing"])
+        await asyncio.sleep(AFTER_S)
+        assert [each["Services"] for each in watched.receiver.accepted[3:]] == [["db", "web"]]
+
+    run(scenario)
+
+
+@pytest.mark.heavy
+def test_a_failing_receiver_is_a_finding_and_a_missing_leader_is_reported_once():
+    async def scenario(watched):
+        site, receiver = watched.site, watched.receiver
+        receiver.status = 500
+        await watched.set("fail")
+        await asyncio.sleep(AFTER_S + 15)
+        findings = (await site.ok("GET /v1/status/diagnosis", at=watched.client))["Findings"]
+        assert [each["Summary"] for each in findings] == ["Messages to notifications[0] (10.0.9.9) fail (status 500)."]
+
+        receiver.status = 200
+        *stopped, survivor = sorted(site.cluster.servers, key=lambda node: not node.is_leader)
+        for node in stopped:
+            node.kill()
+        await watched.until("finding", "no-leader", ["firing"])
+        for node in stopped:
+            node.start()
+        await watched.until("finding", "no-leader", ["firing", "resolved"])
+        await watched.until("service", "web", ["firing"])
+        assert {each["Sender"] for each in receiver.about("finding", "no-leader")} == {survivor.name}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 7))])
+def test_every_long_outage_is_reported_and_resolved_through_elections_and_receiver_failures(seed):
+    async def scenario(watched):
+        site, receiver, draw = watched.site, watched.receiver, watched.site.world.draw("outages")
+        names = [f"service{number}" for number in range(4)]
+        for name in names:
+            await watched.register(name)
+        for name in names:
+            receiver.status = draw.choice([200, 500, None])
+            await watched.set("fail", name)
+            await asyncio.sleep(draw.uniform(1, AFTER_S + 3))
+            leader = site.cluster.leader
+            leader.kill()
+            await site.cluster.ready()
+            leader.start()
+            await asyncio.sleep(AFTER_S + 3)
+            await watched.set("pass", name)
+        receiver.status = 200
+        for name in names:
+            await watched.until("service", name, ["firing", "resolved"])
+        await asyncio.sleep(AFTER_S)
+        assert site.cluster.leader.server.machine.store.tables.system_metadata.scan(b"pyconsul-notifications/") == []
+
+    run(scenario, seed)
