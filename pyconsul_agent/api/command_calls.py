@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.api.calls import Call, escaped, reading, writing
+from pyconsul_agent.api.calls import Call, Query, escaped, reading, writing
 from pyconsul_agent.api.rows import Document, document, documents
 
 

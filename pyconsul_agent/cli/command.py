@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
 from pyconsul_agent import patterns
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag, Value, after_mistake, usage
 from pyconsul_agent.cli.terminal import RED, colored, paint
 
@@ -45,6 +46,7 @@ LEGACY_FLAGS = (
         shown="addr",
     ),
 )
+FORMAT = Flag("format", "string", "Output format: pretty or json.", "pretty")
 
 GROUPS = {"C": CLIENT_FLAGS, "S": SERVER_FLAGS, "N": NAMESPACE_FLAGS, "P": PARTITION_FLAGS, "L": LEGACY_FLAGS}
 
@@ -69,6 +71,19 @@ class Context:
     def say(self, text: str = "") -> None:
         """A line of results."""
         self.out.write(f"{text}\n")
+
+    def wants_json(self) -> bool:
+        """Return whether -format asks for JSON. Raises Failure for an unknown format."""
+        form = self.values.get("format", "pretty")
+        if form not in ("pretty", "json"):
+            raise Failure(f"Invalid format {form!r}: it is pretty or json")
+        return form == "json"
+
+    def say_json(self, document: object) -> None:
+        """Print the result as one JSON document."""
+        import json
+
+        self.say(json.dumps(document, indent=4))
 
     def complain(self, text: str) -> int:
         """A line on stderr; gives exit code 1."""
@@ -130,16 +145,19 @@ class Command:
     groups: str = ""
     flags_follow: bool = False
     """Whether flags may also stand behind its arguments."""
+    runs_program: bool = False
+    """Whether its arguments end with another program's, among which `-h` does not ask for our help."""
 
     def all_flags(self) -> tuple[Flag, ...]:
         """Own flags and shared ones."""
         return (*self.flags, *(flag for group in self.groups for flag in GROUPS[group]))
 
-    def usage_text(self, program: str) -> str:
-        """The whole help."""
+    def usage_text(self, program: str, example: str = "") -> str:
+        """The whole help. `example` is a command line without the program."""
         shared = [flag for group in self.groups for flag in GROUPS[group]]
         line = program + self.usage_line.removeprefix("consul")
-        return usage(line, self.help, [("HTTP API Options", shared), ("Command Options", self.flags)])
+        text = f"Example:\n\n  $ {program} {example}\n\n{self.help}" if example else self.help
+        return usage(line, text, [("Command Options", self.flags), ("HTTP API Options", shared)])
 
     def after_mistake(self, call: str, flag: str) -> str:
         """What follows an error about a flag. `call` is how the command is called."""

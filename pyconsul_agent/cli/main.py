@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.command import Command, Context, without_join_tokens
+from pyconsul_agent.cli.examples import EXAMPLES
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import HelpAsked, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import reason_of
@@ -24,6 +25,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 NAMES = ("consul", "pyconsul")
 """What the program is installed as. Called in another way it is the first."""
+HELP_FLAGS = ("-h", "-help", "--help")
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -165,6 +167,8 @@ COMMANDS: dict[str, Entry] = {
     ),
     "migrate check": Entry("Lists what would stop working after the move", "migrate:CHECK"),
     "monitor": Entry("Stream logs from a Consul agent", "monitor:MONITOR"),
+    "notify": Entry("Tests notifications", group_usage=_SUB, help="Servers send them about failures."),
+    "notify test": Entry("Sends a test message to each receiver", "notify:TEST"),
     "operator": Entry(
         "Provides cluster-level tools for Consul operators",
         group_usage="<subcommand> [options]",
@@ -204,6 +208,7 @@ COMMANDS: dict[str, Entry] = {
     "snapshot inspect": Entry("Displays information about a Consul snapshot file", "snapshot:INSPECT"),
     "snapshot restore": Entry("Restores snapshot of Consul server state", "snapshot:RESTORE"),
     "snapshot save": Entry("Saves snapshot of Consul server state", "snapshot:SAVE"),
+    "status": Entry("Shows the leader, the findings and the failing instances", "status:STATUS"),
     "tls": Entry(
         "Certificates for agents", group_usage="<subcommand> <subcommand> [options]",
         help="Makes an authority and certificates for agents. Needs no agent.",
@@ -314,9 +319,12 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
         return completed
     if words and words[0] in ("-v", "-version", "--version"):
         words = ["version", *words[1:]]
-    if words and words[0] in ("-h", "-help", "--help", "help"):
-        context.out.write(_top_usage(program))
-        return 0
+    if words and words[0] in (*HELP_FLAGS, "help"):
+        about, _ = _find(words[1:])
+        if not about:
+            context.out.write(_top_usage(program))
+            return 0
+        words = [*about.split(), "-help"]
     name, rest = _find(words)
     if not name:
         context.err.write(_top_usage(program).removesuffix("\n") + _unknown(program, "", words))
@@ -325,7 +333,7 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
     if entry.old_form and rest and rest[0].replace("--", "-", 1).startswith(entry.old_form[1]):
         entry = Entry(entry.synopsis, entry.old_form[0])
     if not entry.target:
-        asked = bool(rest) and rest[0] in ("-h", "-help", "--help")
+        asked = bool(rest) and rest[0] in HELP_FLAGS
         text = _group_usage(program, name, entry)
         (context.out if asked else context.err).write(text if asked else text + _unknown(program, name, rest))
         return 0 if asked else 1
@@ -345,11 +353,14 @@ def load(entry: Entry) -> Command:
 
 def _run(context: Context, command: Command, arguments: Sequence[str], program: str, name: str) -> int:
     context.program = program
-    context.usage = command.usage_text(program)
+    context.usage = command.usage_text(program, f"{name} {EXAMPLES[name]}".strip() if name in EXAMPLES else "")
     context.about_flag = lambda flag: command.after_mistake(f"{program} {name}", flag)
     flags = command.all_flags()
     try:
         context.given, rest = parse(flags, arguments)
+        unparsed = [] if command.runs_program else _before_double_dash(arguments, rest)
+        if any(word in HELP_FLAGS for word in unparsed):
+            raise HelpAsked
         if command.flags_follow and rest:
             end = next((at for at in range(1, len(rest)) if rest[at].startswith("-")), len(rest))
             later, rest[end:] = parse(flags, rest[end:])
@@ -362,11 +373,23 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         return 1
     context.values = with_defaults(flags, context.given)
     try:
-        return command.run(context, rest)
+        code = command.run(context, rest)
     except Failure as failure:
-        return context.complain(str(failure))
+        code = context.complain(str(failure))
     except SetupError as error:
         return context.complain(f"Error connecting to Consul agent: {error}")
+    known = {flag.name for flag in flags}
+    misplaced = [word for word in unparsed if word.startswith("-") and word.lstrip("-").partition("=")[0] in known]
+    if code and misplaced and not command.flags_follow:
+        context.complain(f"Flags must come before arguments: move {misplaced[0].partition('=')[0]} forward.")
+    return code
+
+
+def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequence[str]:
+    """Return the words that parsing has left, as far as no `--` marks them as plain arguments."""
+    if "--" in arguments:
+        return arguments[len(arguments) - len(rest) : arguments.index("--")]
+    return list(rest)
 
 
 def _find(words: Sequence[str]) -> tuple[str, list[str]]:

@@ -21,6 +21,22 @@ DATA_DIR = Flag(
     f"token, {', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
     shown="path",
 )
+ADMIN_DATA_DIR = Flag(
+    "data-dir",
+    "string",
+    "The data directory of an enrolled server, whose admin.token is used. Without this flag and without a token, "
+    f"{', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
+    shown="path",
+)
+
+
+def admin_client(context: Context) -> API:
+    """Return the client with the given token, or else with this machine's admin.token. Raises SetupError."""
+    problems: list[str] = []
+    api = next(clients(context, problems, "admin.token"))
+    if problems and not api.connection.token:
+        context.complain(f"Warning: {problems[0]}")
+    return api
 
 
 def clients(context: Context, problems: list[str], name: str = NAME) -> Iterator[API]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uint
@@ -16,6 +16,9 @@ from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uin
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print the settings."""
     config = context.api().read("Error querying Autopilot configuration", call(Operator.autopilot))
+    if context.wants_json():
+        context.say_json(config)
+        return 0
     for key in ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "MinQuorum",
                 "ServerStabilizationTime"):  # fmt: skip
         value = config.get(key, 0)
@@ -115,7 +118,7 @@ def _word(value: object) -> object:
 
 
 GET = Command(
-    "consul operator autopilot get-config [options]", "Shows autopilot's settings.", run_get, groups="CS"
+    "consul operator autopilot get-config [options]", "Shows autopilot's settings.", run_get, (FORMAT,), groups="CS"
 )  # fmt: skip
 SET = Command(
     "consul operator autopilot set-config [options]",
@@ -129,6 +132,6 @@ STATE = Command(
     "consul operator autopilot get-config [options]",
     "Shows how autopilot sees the servers: who votes, who is healthy.",
     run_state,
-    (Flag("format", "string", "Output format: pretty or json.", "pretty"),),
+    (FORMAT,),
     groups="CS",
 )

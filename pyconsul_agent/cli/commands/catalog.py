@@ -7,10 +7,11 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.catalog import Catalog
-from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import at_most, failing
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.failures import at_most
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError, call
+from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize, tab_stops
 
 SHORT_ID = 8
@@ -21,6 +22,9 @@ def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
     """Print their names."""
     at_most(arguments, 0)
     names = context.api().read("Error listing datacenters", call(Catalog.datacenters))
+    if context.wants_json():
+        context.say_json(names)
+        return 0
     for name in names:
         context.say(name)
     return 0
@@ -34,7 +38,10 @@ def run_nodes(context: Context, arguments: Sequence[str]) -> int:
         listing = call(Catalog.service, service, near=near, node_meta=meta, filter=expression)
     else:
         listing = call(Catalog.nodes, near=near, node_meta=meta, filter=expression)
-    nodes = context.api().read("Error listing nodes", listing)
+    nodes = read_listing(context, "Error listing nodes", listing)
+    if context.wants_json():
+        context.say_json(nodes or [])
+        return 0
     if not nodes:
         context.complain("No nodes match the given query - try expanding your search.")
         return 0
@@ -64,8 +71,10 @@ def _pairs(values: Mapping[str, str] | None) -> str:
 def run_services(context: Context, arguments: Sequence[str]) -> int:
     """Print names, with tags if asked."""
     at_most(arguments, 0)
-    with failing("Error listing services", APIError):
-        services = _services(context)
+    services = _services(context)
+    if context.wants_json():
+        context.say_json({name: sorted(services[name]) for name in sorted(services)})
+        return 0
     if not services:
         context.complain("No services match the given query - try expanding your search.")
         return 0
@@ -78,19 +87,19 @@ def run_services(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _services(context: Context) -> dict[str, set[str]]:
-    node = context.text("node")
+    node, failed = context.text("node"), "Error listing services"
     found: dict[str, set[str]] = {}
     if node:
-        answer = context.api().json(call(command_calls.node_with_services, node)) or {}
+        answer = read_listing(context, failed, call(command_calls.node_with_services, node)) or {}
         for service in (answer.get("Services") or {}).values():
             found.setdefault(service["Service"], set()).update(service.get("Tags") or [])
         return found
-    services = context.api().json(call(Catalog.services, node_meta=_node_meta(context))) or {}
+    services = read_listing(context, failed, call(Catalog.services, node_meta=_node_meta(context))) or {}
     return {name: set(tags or []) for name, tags in services.items()}
 
 
 DATACENTERS = Command(
-    "consul catalog datacenters [options]", "Lists the known datacenters.", run_datacenters, groups="CS"
+    "consul catalog datacenters [options]", "Lists the known datacenters.", run_datacenters, (FORMAT,), groups="CS"
 )
 NODES = Command(
     "consul catalog nodes [options]",
@@ -99,6 +108,7 @@ NODES = Command(
     (
         Flag("detailed", "bool", "Show whole ids, tagged addresses and metadata."),
         Flag("filter", "string", "Filter expression of the request."),
+        FORMAT,
         Flag("near", "string", "Order by the distance from this node; `_agent` is the agent's own."),
         NODE_META,
         Flag("service", "string", "Only nodes with an instance of this service."),
@@ -110,6 +120,7 @@ SERVICES = Command(
     "Lists the services of a datacenter.",
     run_services,
     (
+        FORMAT,
         Flag("node", "string", "Only services of this node, by name or id."),
         NODE_META,
         Flag("tags", "bool", "Show tags too."),

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.documents import language_of, read, text_of
@@ -100,6 +101,7 @@ def _unpacked(key: str, value: Any) -> Any:
 
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one entry."""
+    context.wants_json()  # both formats are JSON
     kind, name = _required(context, "kind"), _required(context, "name")
     entry = context.api().read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
     context.say(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
@@ -109,7 +111,12 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of a kind."""
     kind = _required(context, "kind")
-    entries = context.api().read(f'Error listing config entries for kind "{kind}"', call(ConfigEntries.all, kind)) or []
+    entries = (
+        read_listing(context, f'Error listing config entries for kind "{kind}"', call(ConfigEntries.all, kind)) or []
+    )
+    if context.wants_json():
+        context.say_json(entries)
+        return 0
     for entry in entries:
         context.say(entry["Name"])
     return 0
@@ -144,11 +151,11 @@ WRITE = Command(
 )
 READ = Command(
     "consul config read [options] -kind <config kind> -name <config name>",
-    "Shows a central configuration entry.", run_read, (KIND, NAME), groups="CSN",
+    "Shows a central configuration entry.", run_read, (FORMAT, KIND, NAME), groups="CSN",
 )  # fmt: skip
 LIST = Command(
     "consul config list [options] -kind <config kind>",
-    "Lists the names of the central configuration entries of a kind.", run_list, (KIND,), groups="CSN",
+    "Lists the names of the central configuration entries of a kind.", run_list, (FORMAT, KIND), groups="CSN",
 )  # fmt: skip
 DELETE = Command(
     "consul config delete [options] -kind <config kind> -name <config name>",

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from importlib.resources import files
 
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.config import build
 from pyconsul_agent.config.definitions import SINGULAR
 from pyconsul_agent.config.keys import Key, all_keys, nearest
@@ -47,6 +47,17 @@ def _explained(key: Key) -> str:
     return f"{key.name} ({key.type}; {default}; {change})\n{text}"
 
 
+def _as_document(key: Key) -> dict[str, object]:
+    description = descriptions()[entry_of(key.name)][1]
+    return {
+        "Key": key.name,
+        "Type": key.type,
+        "Default": key.default,
+        "Reloads": key.reloads,
+        "Description": description,
+    }
+
+
 def _of_consul(name: str) -> str:
     """The fate of a key that Consul has and this agent does not use; empty for any other name."""
     if name in build.REFUSED:
@@ -62,13 +73,19 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 1:
         return context.complain("Must specify one key, such as retry_join, or one block, such as dns_config")
     asked = arguments[0].lower()
-    name = OTHER_NAMES.get(asked, asked)
+    name, as_json = OTHER_NAMES.get(asked, asked), context.wants_json()
     if found := [key for key in all_keys() if f"{key.name}.".startswith(f"{name}.")]:
+        if as_json:
+            context.say_json([_as_document(key) for key in found])
+            return 0
         note = [f"{asked} is read as {name}."] if name != asked else []
         context.say("\n\n".join([*note, *map(_explained, found)]))
         return 0
     if fate := _of_consul(name):
-        context.say(fate)
+        if as_json:
+            context.say_json([{"Key": name, "Description": fate}])
+        else:
+            context.say(fate)
         return 0
     similar = nearest(name)
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
@@ -76,8 +93,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 EXPLAIN = Command(
-    "consul config explain KEY",
+    "consul config explain [options] KEY",
     "Describes a key of the agent's configuration files, or every key of a block. Needs no agent.",
     run,
-    (),
+    (FORMAT,),
 )

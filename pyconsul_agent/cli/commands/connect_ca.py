@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.api.mesh import CA
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -18,6 +18,7 @@ from pyconsul_agent.wire.go.gojson_reader import parse
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print it as JSON."""
+    context.wants_json()  # both formats are JSON
     config = context.api().read("Error querying CA configuration", call(CA.configuration))
     context.say(json.dumps(config, indent="\t"))
     return 0
@@ -56,7 +57,11 @@ def _spelling(name: str, keys: Iterable[str]) -> str:
 
 
 GET_CONFIG = Command(
-    "consul connect ca get-config [options]", "Shows the configuration of Connect's CA.", run_get, groups="CS"
+    "consul connect ca get-config [options]",
+    "Shows the configuration of Connect's CA.",
+    run_get,
+    (FORMAT,),
+    groups="CS",
 )
 SET_CONFIG = Command(
     "consul connect ca set-config [options]",

@@ -267,4 +267,5 @@ EXEC = Command(
         Flag("wait-repl", "duration", "Time for the servers to copy the job before nodes hear of it.", "200ms"),
     ),
     groups="CS",
+    runs_program=True,
 )

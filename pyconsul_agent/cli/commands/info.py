@@ -5,19 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.http_api import call
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print groups and keys in order."""
     if address := context.rpc_address():
+        if context.wants_json():
+            return context.complain("-format=json needs the HTTP API")
         from pyconsul_agent.cli import legacy
 
         return legacy.info(context, address)
     stats = context.api().read("Error querying agent", call(LocalAgent.info)).get("Stats")
     if not isinstance(stats, dict):
         return context.complain("Agent response did not contain 'Stats' key")
+    if context.wants_json():
+        context.say_json(stats)
+        return 0
     for group, values in sorted(stats.items()):
         context.say(f"{group}:")
         for key, value in sorted(values.items()):
@@ -25,4 +30,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-INFO = Command("consul info [options]", "Shows what the agent knows of itself, for operators.", run, groups="CL")
+INFO = Command(
+    "consul info [options]", "Shows what the agent knows of itself, for operators.", run, (FORMAT,), groups="CL"
+)

@@ -12,10 +12,11 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.mesh import Intentions
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded
+from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -114,6 +115,9 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         )
     if row is None:
         return context.complain(f"Intention not found with ID {quote(arguments[0])}")
+    if context.wants_json():
+        context.say_json(row)
+        return 0
     context.say(columnize(_facts(row)))
     if row.get("Permissions"):
         context.say("Permissions:\n" + json.dumps(row["Permissions"], indent=2, ensure_ascii=False))
@@ -158,8 +162,12 @@ def _object(value: Any) -> Row:
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Show all, those of higher precedence first."""
-    with failing("Failed to retrieve the intentions list", APIError):
-        rows = [_object(row) for row in context.api().json(call(Intentions.all)) or ()]
+    failed = "Failed to retrieve the intentions list"
+    with failing(failed, APIError):
+        rows = [_object(row) for row in read_listing(context, failed, call(Intentions.all)) or ()]
+    if context.wants_json():
+        context.say_json(rows)
+        return 0 if rows else 2
     if not rows:
         context.complain("There are no intentions.")
         return 2
@@ -179,6 +187,9 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
     with failing("Error matching the connection", APIError):
         matches = _object(context.api().json(matching))
         rows = [_object(row) for row in matches.get(arguments[0]) or ()]
+    if context.wants_json():
+        context.say_json(rows)
+        return 0
     for row in rows:
         context.say(_words(row))
     return 0
@@ -195,7 +206,10 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
     except APIError as error:
         context.complain(f"Error checking the connection: {error}")
         return CHECK_FAILED
-    context.say("Allowed" if allowed else "Denied")
+    if context.wants_json():
+        context.say_json({"Allowed": allowed})
+    else:
+        context.say("Allowed" if allowed else "Denied")
     return 0 if allowed else 1
 
 
@@ -249,15 +263,16 @@ DELETE = Command(
 )  # fmt: skip
 GET = Command(
     "consul intention get [options] SRC DST", "Shows the intention from SRC to DST, or that with the given ID.",
-    run_get, groups="CSN",
+    run_get, (FORMAT,), groups="CSN",
 )  # fmt: skip
-LIST = Command("consul intention list", "Shows every intention.", run_list, groups="CSN")
+LIST = Command("consul intention list", "Shows every intention.", run_list, (FORMAT,), groups="CSN")
 MATCH = Command(
     "consul intention match [options] SRC|DST",
     "Shows the intentions that apply to a destination (or source), in the order in which they are looked at.",
     run_match,
     (
         Flag("destination", "bool", "The argument is a destination. The default."),
+        FORMAT,
         Flag("source", "bool", "The argument is a source."),
     ),
     groups="CSN",
@@ -266,5 +281,6 @@ CHECK = Command(
     "consul intention check [options] SRC DST",
     "Tells whether SRC may connect to DST. Exit code 0: it may, 1: it may not, 2: an error.",
     run_check,
+    (FORMAT,),
     groups="CSN",
 )

@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.calls import Query
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -59,6 +59,9 @@ def _legacy(context: Context, address: str, action: str) -> int:
 
 def _list(context: Context, action: str, query: Query) -> int:
     field, text = LISTS[action]
+    if context.wants_json():
+        context.say_json(context.api().json(call(Operator.keyrings).with_query(query)))
+        return 0
     context.say(f"==> {text}")
     for answer in context.api().json(call(Operator.keyrings).with_query(query)):
         context.say(_pool(answer, answer.get(field) or {}))
@@ -78,6 +81,7 @@ KEYRING = Command(
     "Manages the keys that encrypt gossip: a new key is installed, then used, then the old one removed.",
     run,
     (
+        FORMAT,
         Flag("install", "string", "Install a key on every member, without using it yet."),
         Flag("list", "bool", "List the keys, and how many members have each."),
         Flag("list-primary", "bool", "List the keys that encrypt, and how many members use each."),

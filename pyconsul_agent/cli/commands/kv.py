@@ -5,13 +5,14 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.kv_calls import delete_key, delete_tree, read_key, read_names, read_tree, write_key
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
@@ -38,7 +39,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         read: Call[Any] = call(read_names, key, context.text("separator"), {})
     else:
         read = call(read_tree, key, {}) if many else call(read_key, key, {})
-    api = context.api()
+    api, as_json = context.api(), context.wants_json()
     try:
         reply = api.reply(read)
         rows = _rows(reply)
@@ -46,7 +47,9 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli.key_errors import key_error
 
         return context.complain(f"Error querying Consul agent: {key_error(api, error.status, str(error))}")
-    if context.on("keys"):
+    if as_json and (many or rows):
+        context.say_json(rows if many else rows[0])
+    elif context.on("keys"):
         for name in rows:
             context.say(name)
     elif context.on("recurse"):
@@ -206,6 +209,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     """A tree as JSON."""
     at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
+    context.wants_json()  # both formats are JSON
     if "backup" in context.given:
         _print_export(context, _keys_in_backup(context, key))
         return 0
@@ -255,6 +259,7 @@ GET = Command(
     (
         Flag("base64", "bool", "Show values in base64."),
         Flag("detailed", "bool", "Show indexes, flags and session too."),
+        replace(FORMAT, help="Output format: pretty, or json with values in base64."),
         Flag("keys", "bool", "Show only names."),
         Flag("recurse", "bool", "Everything below the prefix."),
         Flag("separator", "string", "With -keys: names are cut after this text.", "/"),
@@ -294,6 +299,7 @@ EXPORT = Command(
     (
         Flag("backup", "string", "Read the keys from this backup or snapshot, without an agent.", shown="path"),
         Flag("backup-key-file", "string", "The backup.key that opens the file of -backup.", shown="path"),
+        FORMAT,
     ),
     groups="CSN",
 )

@@ -15,7 +15,8 @@ from pyconsul_agent.api.kv_calls import KV_PATH
 from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
 from pyconsul_agent.api.sessions import SESSION
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.commands.lock_holders import run_holders
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, call
@@ -46,6 +47,8 @@ class _Interrupted(BaseException):
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Acquire, run, release, clean up."""
+    if context.on("show") or context.on("break"):
+        return run_holders(context, arguments)
     limit = context.number("n")
     timeout_s = parse_duration(context.text("timeout")) / 1e9
     if limit <= 0:
@@ -226,15 +229,19 @@ LOCK = Command(
     "are terminated, and killed if that is not enough; the exit code is then 3.",
     run,
     (
+        Flag("break", "bool", "Run nothing, but destroy the sessions that hold the lock."),
+        FORMAT,
         Flag("child-exit-code", "bool", "Exit with 2 when the program fails."),
         Flag("monitor-retry", "int", "Errors of servers in a row that do not lose the lock.", 3),
         Flag("n", "int", "Number of holders; more than one makes it a semaphore.", 1),
         Flag("name", "string", "Name of the session."),
         Flag("pass-stdin", "bool", "Hand our standard input to the program."),
         Flag("shell", "bool", "Run the program by the shell of $SHELL.", True),
+        Flag("show", "bool", "Run nothing, but show who holds the lock."),
         Flag("timeout", "duration", "Give up after this time; 0 is never.", "0"),
         Flag("try", "duration", "Old name of -timeout.", "0", store="timeout"),
         Flag("verbose", "bool", "Say what happens."),
     ),
     groups="CS",
+    runs_program=True,
 )

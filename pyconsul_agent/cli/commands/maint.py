@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.api.health import Health
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, call
+from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.listings import read_listing
+from pyconsul_agent.cli.orders import NODE, give_order, target_node
 from pyconsul_agent.wire.go.gotypes import quote
 
 NODE_CHECK = "_node_maintenance"
@@ -23,26 +27,43 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Reason may only be provided with -enable")
     if not enable and not disable and service:
         return context.complain("Service requires either -enable or -disable")
-    api = context.api()
+    node = target_node(context)
     if not enable and not disable:
-        return _show(context, api)
+        return _show(context, node)
     what = "service" if service else "node"
-    switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
     failed = f"Error {'enabling' if enable else 'disabling'} {what} maintenance"
-    api.perform(failed, switch if enable else switch.with_query({"reason": None}))
     named = f" for {quote(service)}" if service else ""
+    if node:
+        if "service" in context.given and not service:
+            return context.complain("-service is empty")
+        query = {"node": node, "service": service, "enable": str(enable).lower(), "reason": context.text("reason")}
+        give_order(context, failed, command_calls.node_order("maintenance", query))
+        named += f" on {node}"
+    else:
+        switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
+        context.api().perform(failed, switch if enable else switch.with_query({"reason": None}))
     context.say(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
     return 0
 
 
-def _show(context: Context, api: API) -> int:
-    node = api.read("Error querying Consul agent", call(LocalAgent.info))["Config"]["NodeName"]
-    checks = api.read("Error getting checks", call(LocalAgent.checks)) or {}
-    for check_id, check in sorted(checks.items()):
-        if check_id == NODE_CHECK:
-            context.say(f"Node:\n  Name:   {node}\n  Reason: {check['Notes']}\n")
-        elif check_id.startswith(SERVICE_CHECK_PREFIX):
-            context.say(f"Service:\n  ID:     {check['ServiceID']}\n  Reason: {check['Notes']}\n")
+def _show(context: Context, node: str) -> int:
+    failed = "Error getting checks"
+    if node:
+        checks = {each["CheckID"]: each for each in read_listing(context, failed, call(Health.node_checks, node)) or ()}
+    else:
+        node = context.api().read("Error querying Consul agent", call(LocalAgent.info))["Config"]["NodeName"]
+        checks = context.api().read(failed, call(LocalAgent.checks)) or {}
+    rows = [
+        {"Node": node, "ServiceID": check.get("ServiceID", ""), "Reason": check["Notes"]}
+        for check_id, check in sorted(checks.items())
+        if check_id == NODE_CHECK or check_id.startswith(SERVICE_CHECK_PREFIX)
+    ]
+    if context.wants_json():
+        context.say_json(rows)
+        return 0
+    for row in rows:
+        subject = f"Service:\n  ID:     {row['ServiceID']}" if row["ServiceID"] else f"Node:\n  Name:   {node}"
+        context.say(f"{subject}\n  Reason: {row['Reason']}\n")
     return 0
 
 
@@ -54,8 +75,10 @@ MAINT = Command(
     (
         Flag("disable", "bool", "Put it back."),
         Flag("enable", "bool", "Take it out."),
+        FORMAT,
+        NODE,
         Flag("reason", "string", "Why; shown as the notes of the check that does it."),
-        Flag("service", "string", "ID of a service of this agent; unset, the whole node."),
+        Flag("service", "string", "ID of a service of the node; unset, the whole node."),
     ),
     groups="C",
 )

@@ -7,10 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colored, paint
 from pyconsul_agent.hostport import endpoint
@@ -26,17 +27,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if address := context.rpc_address():
         if context.text("filter"):
             return context.complain("-filter needs the HTTP API: the legacy RPC has no filters")
+        if context.wants_json():
+            return context.complain("-format=json needs the HTTP API")
         from pyconsul_agent.cli import legacy
 
         return legacy.members(context, address, wanted)
     listing = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
     # compat: `release` adds our agents' tag `pyconsul`.
     more = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
-    members = context.api().read("Error retrieving members", listing.with_query(more))
+    members = read_listing(context, "Error retrieving members", listing.with_query(more))
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
+    shown.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
+    if context.wants_json():
+        context.say_json([{**member, "Status": _status(member)} for member in shown])
+        return 0 if shown else NOTHING_TO_SHOW
     if not shown:
         return NOTHING_TO_SHOW
-    shown.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
     table = columnize(_detailed(shown) if context.on("detailed") else _standard(shown))
     context.say(_painted(table) if colored(context.out, context.environ) else table)
     return 0
@@ -106,6 +112,7 @@ MEMBERS = Command(
     (
         Flag("detailed", "bool", "Show all tags of each member."),
         Flag("filter", "string", "Show only members that match this filter expression."),
+        FORMAT,
         Flag("segment", "string", "Show only members of this segment (Consul Enterprise).", "_all"),
         Flag("status", "string", "Show only members whose status matches this regular expression.", ".*"),
         Flag("wan", "bool", "Show the WAN pool (servers only)."),

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from pyconsul_agent.api.operator import Snapshots
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.commands.validate import judged
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -50,6 +50,9 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
     stops = [_line(what, names) for what, names in found.items()] + refusals
     if enabled_at(store.tables, VIRTUAL_IPS):
         notes.append('The servers are later than Consul 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).')
+    if context.wants_json():
+        context.say_json({"WouldStop": stops, "Unknown": list(unknowns(store)), "Notes": notes})
+        return STOPS if stops else 0
     for title, lines in (("Would stop working:", stops), (UNKNOWN, unknowns(store)), ("Notes:", notes)):
         if lines:
             context.say("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
@@ -94,6 +97,7 @@ CHECK = Command(
     run_check,
     (
         Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
+        FORMAT,
         Flag("snapshot", "string", "Read this snapshot file instead of asking the cluster.", shown="path"),
     ),
     groups="CS",

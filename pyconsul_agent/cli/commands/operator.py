@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.tables import columnize
@@ -15,6 +15,9 @@ def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
     """Print raft's configuration in its own order."""
     failed = "Error getting peers: Failed to retrieve raft configuration"
     servers = context.api().read(failed, call(Operator.servers))["Servers"]
+    if context.wants_json():
+        context.say_json(servers)
+        return 0
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
     for server in servers:
         state = "leader" if server["Leader"] else "follower"
@@ -58,7 +61,7 @@ TRANSFER_LEADER = Command(
 )
 LIST_PEERS = Command(
     "consul operator raft list-peers [options]", "Shows the servers of raft's configuration.", run_list_peers,
-    groups="CS",
+    (FORMAT,), groups="CS",
 )  # fmt: skip
 REMOVE_PEER = Command(
     "consul operator raft remove-peer [options]",

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from urllib.parse import urlsplit
 
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.commands.troubleshoot import dial_member
 from pyconsul_agent.cli.flags import Flag
 
@@ -29,8 +29,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if not (text.isdecimal() and len(text) <= len(str(PORT_MAX)) and 0 < int(text) <= PORT_MAX):
             return context.complain(f"-ports cannot have {text!r}: a port is a number from 1 to {PORT_MAX}")
         ports.append(int(text))
+    as_json = context.wants_json()
     with ThreadPoolExecutor(DIALS_MAX) as threads:
-        for port, problem in zip(ports, threads.map(partial(dial_member, host), ports), strict=True):
+        results = zip(ports, threads.map(partial(dial_member, host), ports), strict=True)
+        if as_json:
+            context.say_json([{"Host": host, "Port": port, "Open": not problem} for port, problem in results])
+            return 0
+        for port, problem in results:
             context.say(f"TCP: Port {port} on {host} is {CLOSED if problem else 'open'}.")
     return 0
 
@@ -51,6 +56,7 @@ PORTS = Command(
     "Connects to TCP ports of a host and tells which are open. Gossip and DNS also need UDP, which is not tried.",
     run,
     (
+        FORMAT,
         Flag("host", "string", "The host. Unset, that of CONSUL_HTTP_ADDR."),
         Flag("ports", "string", "The ports, separated by commas.", CONSUL_PORTS),
     ),

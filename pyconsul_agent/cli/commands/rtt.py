@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -36,6 +36,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     first, second = (_coordinate(each) for each in found if each is not None)
     milliseconds = distance_s(first, second) * 1000.0
     where = "WAN" if wan else "LAN"
+    if context.wants_json():
+        context.say_json({"Nodes": names, "Milliseconds": milliseconds, "Coordinates": where})
+        return 0
     context.say(f"Estimated {names[0]} <-> {names[1]} rtt: {milliseconds:.3f} ms (using {where} coordinates)")
     return 0
 
@@ -87,6 +90,9 @@ RTT = Command(
     "Estimates the round trip between two nodes, without a packet, from the coordinates that gossip keeps. "
     "Without a second name: to this agent. With -wan the names are <node>.<datacenter>.",
     run,
-    (Flag("wan", "bool", "Servers of different datacenters, by their WAN coordinates."),),
+    (
+        FORMAT,
+        Flag("wan", "bool", "Servers of different datacenters, by their WAN coordinates."),
+    ),
     groups="C",
 )

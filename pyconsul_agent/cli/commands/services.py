@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any
 
+from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent, registering
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.orders import NODE, give_order, target_node
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
@@ -114,13 +117,29 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         return context.complain("Service deregistration requires arguments or -id, not both.")
     with failing("Error", ConfigError):
         services = list(_from_files(context, files)) if files else [{"ID": identity}]
-    api = context.api()
+    api, node = context.api(), target_node(context)
     for service in services:
         each = str(service.get("ID") or service.get("Name", ""))
         # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.
-        api.perform(f"Error deregistering service {quote(each)}", call(LocalAgent.deregister, each))
+        failed = f"Error deregistering service {quote(each)}"
+        if node:
+            give_order(context, failed, command_calls.node_order("deregister", {"node": node, "service": each}))
+        elif not _deregister_here(api, failed, each):
+            context.complain(
+                f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. "
+                "For a service of another machine, add -node."
+            )
+            continue
         context.say(f"Deregistered service: {each}")
     return 0
+
+
+def _deregister_here(api: API, failed: str, service_id: str) -> bool:
+    """Deregister a service, and return whether the agent had it. Up to 1.10, an unknown ID is not an error."""
+    with failing(failed, APIError):
+        is_unknown = bool(service_id) and api.reply(call(LocalAgent.service, service_id)).status == HTTPStatus.NOT_FOUND
+    api.perform(failed, call(LocalAgent.deregister, service_id))
+    return not is_unknown
 
 
 REGISTER = Command(
@@ -144,6 +163,6 @@ DEREGISTER = Command(
     "consul services deregister [options] [FILE...]",
     "Deregisters services from the agent, by -id or those of configuration files.",
     run_deregister,
-    (Flag("id", "string", "ID of the service."),),
+    (Flag("id", "string", "ID of the service."), NODE),
     groups="CSN",
 )

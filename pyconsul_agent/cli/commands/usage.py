@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -29,6 +29,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if answer is None:
         return context.complain(f"The agent needs present_version {first_with('operator_usage')} or later for this")
     usage = dict(sorted(answer["Usage"].items()))
+    if context.wants_json():
+        context.say_json(usage)
+        return 0
     sections = [] if context.on("connect") else [_summary(usage), _billable(usage), _nodes(usage)]
     if not context.on("billable"):
         sections.append(_connect(usage))
@@ -77,6 +80,7 @@ INSTANCES = Command(
         Flag("all-datacenters", "bool", "Count in every known datacenter."),
         Flag("billable", "bool", "Leave out the service mesh."),
         Flag("connect", "bool", "Show only the service mesh."),
+        FORMAT,
     ),
     groups="CS",
 )

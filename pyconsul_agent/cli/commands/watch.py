@@ -157,4 +157,5 @@ WATCH = Command(
         Flag("type", "string", "What is watched: key, keyprefix, services, nodes, service, checks or event."),
     ),
     groups="CS",
+    runs_program=True,
 )

@@ -111,7 +111,7 @@ def test_services_of_flags_and_files(tmp_path):
         "Name": "web", "Port": 80, "Meta": {"a_b": "c"}, "Checks": [{"CheckID": "x", "TTL": 5_000_000_000}],
     }  # fmt: skip
     _, out, _, seen = ask(["services", "deregister", str(file)])
-    assert (out, seen[0][1]) == ("Deregistered service: web\n", "/v1/agent/service/deregister/web")
+    assert (out, seen[-1][1]) == ("Deregistered service: web\n", "/v1/agent/service/deregister/web")
 
 
 def test_names_of_definitions_become_those_of_the_api():
@@ -143,7 +143,7 @@ def test_a_skipped_file_is_not_said_to_define_no_service(tmp_path):
 
 def test_two_slashes_in_an_id_reach_the_agent():
     *_, seen = ask(["services", "deregister", "-id=http://web/api"])
-    assert seen[0][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
+    assert seen[-1][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
 
 
 def test_a_failed_deregistration_names_the_id(tmp_path):

@@ -1,0 +1,68 @@
+"""`lock -show` and `lock -break`: who holds a lock or a semaphore, and how to take it away."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pyconsul_agent.api.kv_calls import read_key
+from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SEMAPHORE_KEY
+from pyconsul_agent.api.sessions import Sessions
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.wire.go.gotypes import quote
+
+Holder = dict[str, str]
+
+
+def run_holders(context: Context, arguments: Sequence[str]) -> int:
+    """Show the holders under a prefix. With -break, destroy their sessions."""
+    if len(arguments) != 1:
+        return context.complain("-show and -break take the lock's prefix or key, and no command")
+    api, prefix, as_json = context.api(), arguments[0].strip("/"), context.wants_json()
+    with failing("Error reading the lock", APIError):
+        holders = _holders(api, prefix)
+    if context.on("break"):
+        for holder in holders:
+            api.perform(f"Error destroying session {holder['Session']}", call(Sessions.destroy, holder["Session"]))
+    if as_json:
+        context.say_json(holders)
+    elif not holders:
+        context.say(f"Nobody holds a lock at {quote(prefix)}")
+    else:
+        columns = ("Key", "Node", "Session", "Name")
+        context.say(columnize([columns, *([printable(holder[name]) for name in columns] for holder in holders)]))
+        if context.on("break"):
+            context.say(
+                "Destroyed the sessions above, which also releases their other locks. "
+                "The next holder may have to wait for the lock delay, by default 15 seconds."
+            )
+    return 0
+
+
+def _holders(api: API, prefix: str) -> list[Holder]:
+    """Return the holders of the key that `lock` uses under this prefix, and of a key of exactly this name."""
+    holders = []
+    for key in dict.fromkeys(filter(None, (f"{prefix}/{SEMAPHORE_KEY}".lstrip("/"), prefix))):
+        for entry in api.json(call(read_key, key, {}), absent=404) or ():
+            for session_id in _sessions_of(entry):
+                sessions = api.json(call(Sessions.get, session_id))
+                if not sessions and entry["Flags"] == SEMAPHORE_FLAGS:
+                    continue  # a semaphore lists a dead holder until the next contender removes it
+                session = sessions[0] if sessions else {"Node": "(hidden by ACLs)", "Name": ""}
+                holders.append({"Key": key, "Node": session["Node"], "Session": session_id, "Name": session["Name"]})
+    return holders
+
+
+def _sessions_of(entry: Mapping[str, Any]) -> list[str]:
+    if entry["Flags"] != SEMAPHORE_FLAGS:
+        return [entry["Session"]] if entry.get("Session") else []
+    try:
+        return [str(holder) for holder in json.loads(base64.b64decode(entry["Value"] or "e30=")).get("Holders") or ()]
+    except (ValueError, AttributeError, TypeError):
+        raise Failure(f"Error reading the lock: the key {quote(entry['Key'])} holds no valid semaphore") from None

@@ -1,0 +1,124 @@
+"""`status`: the overview of the cluster or of one service, in a terminal."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from http import HTTPStatus
+
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.failures import Failure, at_most
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
+from pyconsul_agent.cli.overview import ORDER, Row, is_critical, overview
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.cli.tables import columnize
+
+RESPONSE_TIMEOUT_S = 20.0
+RATE_LIMITED_S = 3.0
+WATCH_INTERVAL_S = 2.0
+REASON_CHARACTERS = 120
+CLEAR_SCREEN = "\x1b[H\x1b[2J"
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Print the overview. The exit code is 1 if something is critical."""
+    at_most(arguments, 1)
+    service, as_json = arguments[0] if arguments else "", context.wants_json()
+    api = dataclasses.replace(admin_client(context), timeout_s=RESPONSE_TIMEOUT_S, limited_s=RATE_LIMITED_S)
+    if context.on("watch"):
+        return _watch(context, api, service, as_json=as_json)
+    try:
+        shown = overview(api, service)
+    except APIError as error:
+        return context.complain(_explained(api, error))
+    _print(context, shown, as_json=as_json)
+    return int(is_critical(shown))
+
+
+def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
+    """Print the overview whenever it changes, until interrupted. An agent that restarts does not end the command."""
+    previous: Row | str | None = None
+    while True:
+        try:
+            current: Row | str = overview(api, service)
+        except APIError as error:
+            current = _explained(api, error)
+        except Failure as failure:  # such as a service without instances, which may get some
+            current = str(failure)
+        if current != previous:
+            if context.out.isatty() and not as_json:
+                context.out.write(CLEAR_SCREEN)
+            if isinstance(current, str):
+                context.complain(current)
+            else:
+                _print(context, current, as_json=as_json)
+            context.out.flush()
+        previous = current
+        time.sleep(WATCH_INTERVAL_S)
+
+
+def _explained(api: API, error: APIError) -> str:
+    text = f"Error reading the status: {error}"
+    lacks_token = error.status == HTTPStatus.FORBIDDEN and not api.connection.token
+    return f"{text}\n{ANONYMOUS_ADVICE}" if lacks_token else text
+
+
+def _print(context: Context, shown: Row, *, as_json: bool) -> None:
+    if as_json:
+        context.say_json(shown)
+    else:
+        context.say("\n".join(_lines(shown)))
+
+
+def _lines(shown: Row) -> Iterator[str]:
+    if shown["Leader"]:
+        yield f"Leader: {printable(shown['Leader'])}"
+    else:
+        yield "There is no leader, so the health may be outdated."
+    if shown["CatalogError"]:
+        yield f"The health of services is unknown: {printable(shown['CatalogError'])}"
+    else:
+        yield _counts(shown)
+    if shown["Partial"]:
+        yield "ACLs hide some nodes or services from this token."
+    if shown["Findings"]:
+        yield "\nFindings (`troubleshoot` says what to do):"
+    for finding in shown["Findings"]:
+        where = finding["Node"] or "the cluster"
+        yield printable(f"  {finding['Severity']}: {where}: {finding['Kind']}: {finding['Summary']}")
+    if shown["Failing"]:
+        header = ("Status", "Service", "ID", "Node", "Since", "Reason")
+        yield "\n" + columnize([header, *map(_failing_row, shown["Failing"])])
+
+
+def _counts(shown: Row) -> str:
+    states = Counter(row["Status"] for row in shown["Failing"] if row["Service"])
+    parts = [f"{shown['Instances'] - states.total()} passing", *(f"{states[s]} {s}" for s in ORDER if states[s])]
+    return f"Nodes: {shown['Nodes']}  Services: {shown['Services']}  Instances: {', '.join(parts)}"
+
+
+def _failing_row(row: Row) -> list[str]:
+    since = f"{datetime.fromisoformat(row['Since']).astimezone():%Y-%m-%d %H:%M:%S}" if row["Since"] else "unknown"
+    reason = " ".join(row["Reason"].split())
+    if len(reason) > REASON_CHARACTERS:
+        reason = f"{reason[:REASON_CHARACTERS]}..."
+    return [
+        printable(cell) for cell in (row["Status"], row["Service"] or "-", row["ID"] or "-", row["Node"], since, reason)
+    ]
+
+
+STATUS = Command(
+    "consul status [options] [SERVICE]",
+    "Shows the leader, the findings, and each failing instance with its node, reason and start time. The exit code is "
+    "1 if an instance or a finding is critical. An instance in maintenance is listed, but does not count as critical.",
+    run,
+    (ADMIN_DATA_DIR, FORMAT, Flag("watch", "bool", "Keep running, and print the overview again when it changes.")),
+    groups="C",
+    flags_follow=True,
+)

@@ -1,0 +1,35 @@
+"""The flag -node of `maint` and `services deregister`, which acts on another machine's agent."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.rows import Document
+from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError, decoded, expect_ok
+
+NODE = Flag("node", "string", "Act on the agent of this node, instead of the one that this command talks to.")
+
+
+def target_node(context: Context) -> str:
+    """Return the node of -node, or an empty text without the flag. Raises Failure if it is empty."""
+    if "node" in context.given and not context.text("node"):
+        raise Failure("-node is empty")
+    return context.text("node")
+
+
+def give_order(context: Context, failed: str, order: Call[Document]) -> None:
+    """Send an order, and print the note that comes back. Raises Failure."""
+    with failing(failed, APIError):
+        reply = context.api().reply(order)
+        if reply.status == HTTPStatus.NOT_FOUND:
+            raise Failure(f"{failed}: this agent does not support -node. Run the command on that machine, without it.")
+        if reply.status == HTTPStatus.CONFLICT:
+            raise Failure(f"{failed}: {printable(reply.body.decode('utf-8', 'replace'))}")
+        note = decoded(expect_ok(reply).body)["Note"]
+    if note:
+        context.err.write(f"{printable(note)}\n")

@@ -1,0 +1,120 @@
+"""Collects what `status` shows: the leader, counts, findings and failing instances."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
+from pyconsul_agent.cli.listings import why_hidden
+from pyconsul_agent.wire.go.gotypes import quote
+
+Document = dict[str, Any]
+Row = Mapping[str, Any]
+
+CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
+ORDER = (CRITICAL, WARNING, MAINTENANCE)
+DATED_NODES_MAX = 50
+"""Each node with a failing check costs one read of the journal."""
+CHANGES_READ = 200
+
+
+def overview(api: API, service: str) -> Document:
+    """Return the overview, of one service if it is named. Raises APIError and Failure."""
+    diagnosis = api.json(command_calls.diagnosis(), absent=404) or {}
+    leader = diagnosis["Leader"] if "Leader" in diagnosis else api.json(call(Operator.leader))
+    nodes, catalog_error, is_partial = _nodes(api, is_stale=not leader)
+    instances = [(node, each) for node in nodes for each in node["Services"] or () if service in ("", each["Service"])]
+    if service and not instances and not catalog_error:
+        hidden = ", or ACLs hide it from this token" if is_partial is not False else ""
+        raise Failure(f"The service {quote(service)} has no instances{hidden}")
+    failing = [row for node, instance in instances if (row := _failing(node, instance))]
+    if not service:
+        failing += [row for node in nodes if not node["Services"] and (row := _failing(node, None))]
+    failing.sort(key=lambda row: (ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
+    _add_start_times(api, failing, is_stale=not leader)
+    names = {server["Address"]: server["Name"] for server in diagnosis.get("Servers") or ()}
+    return {
+        "Leader": names.get(leader) or leader or "",
+        "Nodes": len({node["Node"] for node, _ in instances}) if service else len(nodes),
+        "Services": len({instance["Service"] for _, instance in instances}),
+        "Instances": len(instances),
+        "Partial": bool(is_partial),
+        "CatalogError": catalog_error,
+        "Findings": diagnosis.get("Findings") or [],
+        "Failing": failing,
+    }
+
+
+def is_critical(shown: Row) -> bool:
+    """Return whether the overview has a critical instance or finding, or shows no working cluster."""
+    states = [*(row["Status"] for row in shown["Failing"]), *(row["Severity"] for row in shown["Findings"])]
+    return CRITICAL in states or not shown["Leader"] or bool(shown["CatalogError"])
+
+
+def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None]:
+    """Return the nodes with their services and checks, why there are none, and whether ACLs hide some."""
+    try:
+        reply = expect_ok(api.reply(command_calls.node_dump(is_stale=is_stale)))
+    except APIError as error:
+        if error.status == 403:
+            raise
+        return (), str(error), False
+    nodes = decoded(reply.body) or ()
+    if not nodes and reply.is_filtered is not False:  # every catalog has at least one server
+        raise Failure(why_hidden(api, reply) or "The token may read no node. It needs node:read and service:read.")
+    return nodes, "", reply.is_filtered
+
+
+def _failing(node: Row, instance: Row | None) -> Document | None:
+    """Return the row of an instance, or of a node without instances, unless all its checks pass."""
+    service_id = instance["ID"] if instance else ""
+    checks = [
+        check
+        for check in node["Checks"] or ()
+        if check["ServiceID"] in ("", service_id) and check["Status"] != "passing"
+    ]
+    if not checks:
+        return None
+    # Maintenance comes first: a drained instance is expected to fail its other checks.
+    worst = min(
+        checks, key=lambda check: (_state(check) != MAINTENANCE, ORDER.index(_state(check)), check["ServiceID"])
+    )
+    reason = worst["Notes"] if _state(worst) == MAINTENANCE else worst["Output"]
+    return {
+        "Service": instance["Service"] if instance else "",
+        "ID": service_id,
+        "Node": node["Node"],
+        "Status": _state(worst),
+        "CheckID": worst["CheckID"],
+        "Reason": reason.strip() or worst["Name"],
+        "Since": "",
+    }
+
+
+def _state(check: Row) -> str:
+    if check["CheckID"] == "_node_maintenance" or check["CheckID"].startswith("_service_maintenance:"):
+        return MAINTENANCE
+    return WARNING if check["Status"] == WARNING else CRITICAL
+
+
+def _add_start_times(api: API, failing: Sequence[Document], *, is_stale: bool) -> None:
+    """Set `Since` from the journal. It stays empty if the journal is off, or does not reach back that far."""
+    for node in list(dict.fromkeys(row["Node"] for row in failing))[:DATED_NODES_MAX]:
+        try:
+            changes = api.json(command_calls.check_changes(node, CHANGES_READ, is_stale=is_stale))["Changes"]
+        except APIError:
+            return
+        started = dict(_status_changes(changes or ()))
+        for row in failing:
+            if row["Node"] == node:
+                row["Since"] = started.get(row["CheckID"], "")
+
+
+def _status_changes(changes: Sequence[Row]) -> Iterator[tuple[str, str]]:
+    for change in changes:
+        if change["Op"] == "set" and change.get("Status") != change.get("PreviousStatus"):
+            yield change["CheckID"], change["Time"]

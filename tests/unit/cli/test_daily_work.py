@@ -1,0 +1,128 @@
+"""`status`, `lock -show`, `lock -break`, `notify test`, JSON output, and lists that ACLs have emptied."""
+
+import json
+import time
+import urllib.request
+
+import pytest
+
+from pyconsul_agent.sync import Agent
+from tests.support.acl import MANAGEMENT
+from tests.support.waiting import wait_for
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.later_support import consul
+
+
+@pytest.fixture(scope="module")
+def agent():
+    acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": MANAGEMENT, "agent": MANAGEMENT}}
+    with Agent(node_name="n1", acl=acl) as made:
+        wait_for(lambda: run(made, "catalog", "services")[1] == "consul\n")
+        yield made
+
+
+def run(agent, *words, token=MANAGEMENT):
+    return consul(str(agent.http), *words, CONSUL_HTTP_TOKEN=token)
+
+
+def put(agent, path, body=None):
+    data = json.dumps(body).encode()
+    request = urllib.request.Request(
+        f"http://{agent.http}/v1/{path}", data, {"X-Consul-Token": MANAGEMENT}, method="PUT"
+    )
+    with urllib.request.urlopen(request, timeout=10) as response:
+        return json.loads(response.read() or "null")
+
+
+def failing(agent, *words):
+    code, out, _ = run(agent, "status", "-format=json", *words)
+    return code, [(row["Status"], row["ID"], row["Node"], row["Reason"]) for row in json.loads(out)["Failing"]]
+
+
+def test_status_lists_a_failing_instance_until_it_is_drained_and_deregistered(agent):
+    put(agent, "agent/service/register", {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
+    assert failing(agent) == (0, [])
+    put(agent, "agent/check/fail/service:web?note=disk+full%1B%5B2J")
+    wait_for(lambda: failing(agent, "web") == (1, [("critical", "web", "n1", "disk full\x1b[2J")]))
+    code, out, _ = run(agent, "status")
+    assert out.startswith("Leader: n1\nNodes: 1  Services: 2  Instances: 1 passing, 1 critical\n")
+    assert code == 1 and out.endswith("disk full\\x1b[2J\n") and time.strftime("%Y-") in out
+
+    drained = run(agent, "maint", "-enable", "-node=n1", "-service=web", "-reason=repair")
+    assert drained == (0, 'Service maintenance is now enabled for "web" on n1\n', "")
+    assert failing(agent) == (0, [("maintenance", "web", "n1", "repair")])
+    shown = json.loads(run(agent, "maint", "-node=n1", "-format=json")[1])
+    assert shown == [{"Node": "n1", "ServiceID": "web", "Reason": "repair"}]
+
+    assert run(agent, "services", "deregister", "-node=n1", "-id=web") == (0, "Deregistered service: web\n", "")
+    assert run(agent, "status", "web") == (
+        1,
+        "",
+        'The service "web" has no instances, or ACLs hide it from this token\n',
+    )
+
+
+@pytest.mark.parametrize("line", ["maint -enable -node=", "maint -enable -node=n1 -service=", "maint -enable -node=n9"])
+def test_an_empty_or_unknown_name_drains_nothing(agent, line):
+    code, out, err = run(agent, *line.split())
+    assert (code, out) == (1, "") and ("is empty" in err or 'no node "n9"' in err)
+    assert failing(agent) == (0, [])
+
+
+def test_deregistering_an_unknown_service_does_not_claim_success(agent):
+    _, out, err = run(agent, "services", "deregister", "-id=nope")
+    assert out == "" and "nope" in err
+
+
+@pytest.mark.parametrize("line", ["members", "catalog nodes", "catalog services", "intention list", "status"])
+def test_a_list_that_is_empty_for_lack_of_a_token_says_so(agent, line):
+    _, out, err = run(agent, *line.split(), token="")
+    assert out == "" and "token" in err
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "members",
+        "info",
+        "catalog nodes",
+        "catalog services",
+        "catalog datacenters",
+        "config list -kind=service-defaults",
+        "config explain retry_join",
+        "kv get -recurse",
+        "operator raft list-peers",
+        "operator autopilot get-config",
+    ],
+)
+def test_json_output_is_one_document(agent, line):
+    words = line.split()
+    at = next((index for index, word in enumerate(words) if word.startswith("-") or "_" in word), len(words))
+    code, out, _ = run(agent, *words[:at], "-format=json", *words[at:])
+    assert code == 0 and isinstance(json.loads(out), list | dict)
+    assert run(agent, *words[:at], "-format=yaml", *words[at:]) == (
+        1,
+        "",
+        "Invalid format 'yaml': it is pretty or json\n",
+    )
+
+
+def test_a_lock_is_shown_and_broken(agent):
+    session = put(agent, "session/create", {"Name": "report"})["ID"]
+    assert put(agent, f"kv/jobs/report/.lock?acquire={session}")
+    holder = {"Key": "jobs/report/.lock", "Node": "n1", "Session": session, "Name": "report"}
+    assert json.loads(run(agent, "lock", "-show", "-format=json", "jobs/report")[1]) == [holder]
+    code, out, _ = run(agent, "lock", "-break", "jobs/report")
+    assert code == 0 and session in out and "Destroyed" in out
+    assert run(agent, "lock", "-show", "jobs/report") == (0, 'Nobody holds a lock at "jobs/report"\n', "")
+
+
+def test_a_test_without_receivers_fails(agent):
+    code, _, err = run(agent, "notify", "test")
+    assert code == 1 and "n1 has no receivers" in err
+
+
+def test_a_test_fails_if_one_receiver_does():
+    results = [{"Receiver": "first", "Error": ""}, {"Receiver": "second", "Error": "status 404"}]
+    code, out, _, _ = ask(["notify", "test", "-token=t"], lambda *_: (200, {"Sender": "s1", "Results": results}))
+    assert (code, out) == (1, "first: delivered\nsecond: failed: status 404\n")

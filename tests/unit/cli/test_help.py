@@ -1,0 +1,55 @@
+"""Help works in any position, and starts with an example that the command accepts."""
+
+import shlex
+
+import pytest
+
+from pyconsul_agent.cli.examples import EXAMPLES
+from pyconsul_agent.cli.flags import parse
+from pyconsul_agent.cli.main import COMMANDS, load
+from tests.unit.cli.commands_support import ask
+
+RUNNABLE = [name for name, entry in COMMANDS.items() if entry.target]
+READING_WORDS = ("list", "read", "get", "get-config", "history", "list-peers", "status", "members", "info", "explain")
+
+
+def test_every_command_has_an_example_and_every_example_a_command():
+    assert sorted(EXAMPLES) == sorted(RUNNABLE)
+
+
+@pytest.mark.parametrize("name", RUNNABLE)
+def test_help_starts_with_an_example_whose_flags_exist(name):
+    parse(load(COMMANDS[name]).all_flags(), shlex.split(EXAMPLES[name]))
+    code, out, err, requests = ask(["help", *name.split()])
+    assert (code, requests) == (0, [])
+    assert f"$ consul {name}" in "\n".join((out + err).splitlines()[:8])
+
+
+@pytest.mark.parametrize("name", [name for name in RUNNABLE if name.split()[-1] in READING_WORDS])
+def test_a_command_that_reads_has_json_output(name):
+    assert "format" in [flag.name for flag in load(COMMANDS[name]).flags]
+
+
+@pytest.mark.parametrize(
+    "line", ["kv put key --help", "kv put key value -h", "kv delete key -help", "force-leave n1 -h"]
+)
+def test_help_after_an_argument_changes_nothing(line):
+    code, out, err, requests = ask(line.split())
+    assert (code, requests) == (0, [])
+    assert (out + err).startswith("Usage: ")
+
+
+def test_help_after_a_double_dash_is_an_argument():
+    *_, requests = ask(["kv", "put", "--", "key", "--help"], lambda *_: (200, True))
+    assert requests == [("PUT", "/v1/kv/key", b"--help")]
+
+
+def test_own_flags_come_before_shared_ones():
+    _, out, err, _ = ask(["kv", "put", "-help"])
+    assert (out + err).index("-cas") < (out + err).index("-http-addr")
+
+
+def test_a_flag_after_an_argument_gets_a_hint():
+    code, _, err, requests = ask(["kv", "get", "key", "-recurse"])
+    assert (code, requests) == (1, [])
+    assert err.endswith("Flags must come before arguments: move -recurse forward.\n")
