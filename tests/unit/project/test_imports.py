@@ -150,6 +150,7 @@ FOLDERS: dict[str, set[str]] = {
     "server.enrollment": {"server", "server.endpoints", "server.endpoints.acl", "server.history", "server.leader"},
     "server.evidence": {"server"},
     "server.history": {"server"},
+    "server.notifications": {"server", "server.endpoints"},
     "server.leader": {"server", "server.acl", "server.endpoints", "server.endpoints.acl"},
     "sim.checkers": {"sim"},
     "sim.raft": {"sim"},
