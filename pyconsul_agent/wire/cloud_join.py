@@ -68,6 +68,8 @@ def without_secrets(address: str) -> str:
         return address
     if address.startswith(EXEC):
         program, *arguments = address.removeprefix(EXEC).split() or [""]
+        if "=" in program:  # meant as a variable
+            return f"{EXEC}hidden"
         return f"{EXEC}{program} hidden" if arguments else f"{EXEC}{program}"
     public = {"provider", *(key for keys in PUBLIC.values() for key in keys)}
     found, shown = words(address), []

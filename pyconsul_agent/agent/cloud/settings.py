@@ -83,6 +83,10 @@ def settings_of(text: str) -> Settings:
 def _settings_of_command(command: str) -> Settings:
     if not command.split():
         raise ValueError("exec= needs a command")
+    if "=" in command.split()[0]:
+        raise ValueError(
+            "exec= runs no shell, so its first word cannot set a variable: start with env, or use a script"
+        )
     if "\0" in command:
         raise ValueError("the command of exec= contains a NUL character")
     return {"provider": "exec", "command": command}

@@ -39,6 +39,7 @@ def validated(tmp_path, capsys, text, key="retry_join"):
     [
         ("provider=linode api_token=HUSH", "provider=linode is not supported: use aws, azure, gce, k8s, or exec="),
         ("provider=exec command=HUSH", "provider=exec is not supported"),
+        ("exec=TOKEN=HUSH list-servers", "its first word cannot set a variable"),
         ("exec= ", "exec= needs a command"),
         ("provider=gce project_name=p", "provider=gce needs tag_value"),
         ("provider=gce tag_value=a zone_pattern=us-(west", "zone_pattern: error parsing regexp"),
