@@ -122,6 +122,7 @@ EXAMPLES = {
     "troubleshoot": "-wait 1m",
     "troubleshoot ports": "-host 10.0.0.1",
     "ui": "",
+    "upgrade": "/srv/pyconsul",
     "validate": "/etc/pyconsul.d",
     "version": "",
     "watch": "-type service -service web ./reload.sh",

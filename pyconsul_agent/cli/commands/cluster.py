@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, decoded
@@ -80,8 +80,11 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
     making = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
     if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
         raise Failure("-list, -revoke and the flags of a new token exclude each other")
+    as_json = wants_json_list(context)
     with failing("Error", APIError):
-        if context.on("list"):
+        if as_json:
+            context.say_json([_described(each) for each in ask(context, "GET", "tokens")["Tokens"] or ()])
+        elif context.on("list"):
             context.say(_table(ask(context, "GET", "tokens")["Tokens"]))
         elif "revoke" in context.given:
             revoked = ask(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
@@ -97,6 +100,26 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
                 raise Failure(f"Error: {OLDER_RELEASE}")
             context.say(made["Token"])
     return 0
+
+
+def wants_json_list(context: Context) -> bool:
+    """Return whether -list is to print JSON. Raises Failure if JSON is asked of another form of the command."""
+    if context.wants_json() and not context.on("list"):
+        raise Failure("-format=json needs -list")
+    return context.wants_json()
+
+
+def _described(token: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a join token as `-format=json` shows it. What does not apply is None."""
+    return {
+        "ID": token["ID"],
+        "Role": token["Role"],
+        "Expires": utc(token["Ends"]),
+        "Uses": token["Uses"],
+        "UsesMax": token["UsesMax"] or None,
+        "Ephemeral": bool(token.get("RetireAfter")),
+        "RetireAfter": span(token["RetireAfter"]) if token.get("RetireAfter") else None,
+    }
 
 
 def _retire_after_s(context: Context) -> int:
@@ -375,6 +398,7 @@ TOKEN = Command(
     (
         DATA_DIR,
         Flag("ephemeral", "bool", "Make a token for images and autoscaling, whose clients are retired automatically."),
+        FORMAT,
         Flag("list", "bool", "List the join tokens that have not expired."),
         Flag("retire-after", "duration", "With -ephemeral: how long a machine may be gone before it is retired.", "1h"),
         Flag("revoke", "string", "Revoke a join token, given by its ID or whole.", shown="id"),

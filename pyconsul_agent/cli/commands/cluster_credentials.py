@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, state_of_files, utc
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, state_of_files, utc, wants_json_list
 from pyconsul_agent.cli.commands.tls import save_new
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
@@ -26,12 +26,10 @@ CONFIGURATION, VARIABLES = "consul.json", "https.env"
 
 def run_credentials(context: Context, arguments: Sequence[str]) -> int:
     """Write the files, or list their holders."""
+    as_json = wants_json_list(context)
     if context.on("list"):
         at_most(arguments, 0)
-        with failing("Error", APIError):
-            holders = [each for each in ask(context, "GET", "machines")["Machines"] if each.get("Ends")]
-        rows = [[each["Name"], each["Role"], state_of_files(each)] for each in holders]
-        context.say(columnize([["Name", "Role", "State"], *rows]))
+        _list_holders(context, as_json=as_json)
         return 0
     if len(arguments) != 1 or not context.text("out"):
         return context.misused("One name and -out are needed")
@@ -55,6 +53,20 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
     context.say(f"{use}\nThe files end at {utc(issued['Ends'])}, and earlier with {cut}.")
     context.say(f"They do not renew themselves: repeat this command with -renew. `cluster remove {name}` ends them.")
     return 0
+
+
+def _list_holders(context: Context, *, as_json: bool) -> None:
+    with failing("Error", APIError):
+        holders = [each for each in ask(context, "GET", "machines")["Machines"] if each.get("Ends")]
+    if as_json:
+        described = [
+            {"Name": each["Name"], "Role": each["Role"], "Expires": utc(each["Ends"]), "Valid": each["Current"]}
+            for each in holders
+        ]
+        context.say_json(described)
+    else:
+        rows = [[each["Name"], each["Role"], state_of_files(each)] for each in holders]
+        context.say(columnize([["Name", "Role", "State"], *rows]))
 
 
 def _request(context: Context, folder: Path) -> str:
@@ -110,6 +122,7 @@ CREDENTIALS = Command(
     run_credentials,
     (
         DATA_DIR,
+        FORMAT,
         Flag("https", "bool", "Make files for a remote user of HTTPS, without gossip key and tokens."),
         Flag("installed", "string", "Directory in which their holder will find the files; unset, -out.", shown="path"),
         Flag("list", "bool", "List the holders of credentials, and when their files end."),

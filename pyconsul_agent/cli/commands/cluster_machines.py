@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, span, utc
-from pyconsul_agent.cli.failures import Failure, at_most, failing
-from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.failures import at_most, failing
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.structs.enrollment import HTTPS, UNDECIDED
@@ -23,11 +21,13 @@ UNDECIDED_S_MAX = 60.0
 def run_machines(context: Context, arguments: Sequence[str]) -> int:
     """List every enrolled machine."""
     at_most(arguments, 0)
-    if context.text("format") not in ("table", "json"):
-        raise Failure("-format must be table or json")
+    as_json = context.wants_json()
     with failing("Error", APIError):
         machines = [_described(each) for each in ask(context, "GET", "machines")["Machines"]]
-    context.say(json.dumps(machines, indent=4) if context.text("format") == "json" else _table(machines))
+    if as_json:
+        context.say_json(machines)
+    else:
+        context.say(_table(machines))
     return 0
 
 
@@ -90,7 +90,7 @@ MACHINES = Command(
     "consul cluster machines [options]",
     "Lists every enrolled machine, including absent ones and the holders of `cluster credentials`.",
     run_machines,
-    (DATA_DIR, Flag("format", "string", "Output format: table or json.", "table")),
+    (DATA_DIR, FORMAT),
     groups="C",
 )
 RETIRE = Command(

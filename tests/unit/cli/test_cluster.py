@@ -148,6 +148,14 @@ def test_a_whole_token_is_revoked_by_its_id(run):
 def test_the_list_shows_ends_and_uses(run):
     row = {"ID": "abc", "Role": "client", "Ends": 0, "Uses": 1, "UsesMax": 2}
     assert run("token", ["-list"], {"Tokens": [row]})[1].endswith("abc  client  1970-01-01T00:00:00Z  1 of 2\n")
+    listed = json.loads(run("token", ["-list", "-format=json"], {"Tokens": [row | {"RetireAfter": 600}]})[1])
+    terms = {"Uses": 1, "UsesMax": 2, "Ephemeral": True, "RetireAfter": "10m"}
+    assert listed == [{"ID": "abc", "Role": "client", "Expires": "1970-01-01T00:00:00Z", **terms}]
+
+
+@pytest.mark.parametrize("command", ["token", "credentials"])
+def test_json_without_a_list_is_refused_before_anything_is_made(run, command):
+    assert run(command, ["-format=json"]) == (1, "", "-format=json needs -list\n", [])
 
 
 def test_an_agent_that_is_not_enrolled_is_named(run):
@@ -225,6 +233,9 @@ def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
         "Rotated the gossip key",
     ]
     assert "real  consul  its files have ended" in run("credentials", ["-list"], done)[1]
+    listed = json.loads(run("credentials", ["-list", "-format=json"], done)[1])
+    assert [(each["Name"], each["Valid"]) for each in listed] == [("ann", True), ("real", False)]
+    assert listed[0]["Expires"] == "1970-01-02T00:00:00Z"
 
 
 def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
