@@ -18,6 +18,7 @@ from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
+from pyconsul_agent.app.config_check import ConfigCheck
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.findings import Findings, FindingSources
 from pyconsul_agent.app.host_stats import host_document
@@ -144,6 +145,7 @@ class Agent:
             failing_recursors=self._failing_recursors,
             join_error=lambda: self._joins.lan.error,
             reload_error=lambda: self._reloader.error,
+            config_error=lambda: self._config_check.error if self._config_check else "",
             enrollment=self._enrollment,
         )
         self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
@@ -154,6 +156,7 @@ class Agent:
         self._reloader = Reloader(
             reread, env.blocking, self._registry, self._log, self._take_over, SystemdNotifier(env.environ)
         )
+        self._config_check = ConfigCheck(options, env, reread, self._contexts) if reread else None
 
     def _make_agent_side(self) -> None:
         """Services, checks and events of this node; they see the cluster side as one delegate."""
@@ -295,6 +298,8 @@ class Agent:
             self._self_endpoints.show(factories.make_identity(self.options, self.node_id, self.state))
         self._watches.exchange(watches)
         self._tasks.start(self._reloader.run(), "reload")
+        if self._config_check is not None:
+            self._tasks.start(self._config_check.run(), "configuration check")
         await self._join()
         self._tasks.start(self._sync.run(), "anti-entropy")
 

@@ -71,6 +71,7 @@ class FindingSources(Record, kw_only=True):
     failing_recursors: Callable[[], dict[str, str]]
     join_error: Callable[[], str]
     reload_error: Callable[[], str]
+    config_error: Callable[[], str]
     enrollment: Enrollment | None
 
 
@@ -282,6 +283,7 @@ class Findings:
             failing_recursors=sources.failing_recursors(),
             loop_late_s=sources.strain.loop_late_s(now),
             reload_error=sources.reload_error(),
+            config_error=sources.config_error(),
             renewal_error=sources.enrollment.renewal_error() if sources.enrollment else "",
         )
 

@@ -53,6 +53,9 @@ class Origins(Record):
     """The configuration files, (name, text) in the order in which they were merged."""
 
     files: Sequence[tuple[str, str]] = field(default=(), repr=False)
+    paths: Sequence[str] = ()
+    """The values of -config-file and -config-dir, which lead to these files."""
+    config_format: str = ""
 
     def located(self, text: str) -> str:
         """An error's text with the places of what it speaks of, line by line."""

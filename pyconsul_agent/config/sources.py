@@ -107,7 +107,7 @@ def load(sources: Sources, files: Files) -> Options:
         checked, more = parse_file(f"flags.hcl.{index}" if index else "flags.hcl", fragment, "hcl")
         parts.append(checked)
         warnings += more
-    origins = Origins(tuple(read))
+    origins = Origins(tuple(read), tuple(sources.paths), sources.config_format)
     with locating(origins):
         options = build(_merged(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _enrolls(sources, options.data_dir, files):
@@ -116,6 +116,12 @@ def load(sources: Sources, files: Files) -> Options:
             unused = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
             options = replace(options, warnings=(*options.warnings, unused))
     return replace(options, origins=origins)
+
+
+def current_files(origins: Origins, files: Files) -> tuple[tuple[str, str], ...]:
+    """Return what `origins.files` would be now, without parsing anything. Raises ConfigError."""
+    sources = Sources(paths=origins.paths, config_format=origins.config_format)
+    return tuple((name, text) for name, text, _ in _files(sources, files, []))
 
 
 def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:

@@ -187,6 +187,8 @@ class Observations(Record, kw_only=True):
     """The receivers of notifications that have not accepted a message, and why."""
     loop_late_s: float = 0.0
     reload_error: str = ""
+    config_error: str = ""
+    """Why a start would refuse the configuration files as they are now."""
     renewal_error: str = ""
     unseen: tuple[str, ...] = ()
     """What could not be observed."""

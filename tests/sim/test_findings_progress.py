@@ -13,6 +13,7 @@ from pyconsul_agent.raft import replication
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.server.evidence.commits import IDLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT
+from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.owner import OWNER
 from tests.sim.enrollment_support import simulate
 from tests.sim.oracle_support import HEARTBEAT_S, QUIET_S, SERVER_PORT, start_cluster
@@ -286,6 +287,32 @@ def test_a_refused_reload_is_a_finding_until_one_succeeds_and_its_error_stays_lo
         client.flags["log_level"] = "INFO"
         await client.process.call(client.agent.reload)
         await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+def test_files_that_a_start_would_refuse_are_a_finding_without_a_reload():
+    async def scenario(idle):
+        client, path = idle.client, "/etc/pyconsul.d/site.json"
+        files = SimFiles(client.host.disk)
+        await client.stop()
+        files.make_dirs("/etc/pyconsul.d")
+        files.write_atomic(path, b"{}")
+        client.init_flags = {"paths": ["/etc/pyconsul.d"]}
+        client.start()
+        await asyncio.sleep(5)
+        await idle.until_well()
+        for text, cause in [
+            (b'{"node_meta": ', f"failed to parse {path}"),
+            (b'{"no_such_key": 1}', "no_such_key"),
+            (b'{"ca_file": "/etc/lost.pem"}', "/etc/lost.pem"),
+        ]:
+            files.write_atomic(path, text)
+            assert cause not in await idle.found("config-invalid", "warning", client)
+            assert cause in (await idle.oracle.findings(client))[0]["Summary"]
+            files.write_atomic(path, b'{"node_meta": {"rack": "7"}}')
+            await idle.until_well(QUIET_S)
+        assert client.agent.options.node_meta == {}
 
     run(scenario, servers=1)
 

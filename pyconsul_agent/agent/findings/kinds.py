@@ -110,6 +110,10 @@ KINDS: Mapping[str, Kind] = {
         "Fix the configuration or the permissions of its files, and reload the agent before you restart it.",
         public="Its last reload failed, so its next start may fail too. `troubleshoot` on its machine shows the error.",
     ),
+    "config-invalid": Kind(
+        "Fix the configuration or the permissions of its files before you restart the agent.",
+        public="It could not restart with its current configuration files. `troubleshoot` on its machine says why.",
+    ),
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
     "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
     "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),

@@ -94,6 +94,9 @@ def applications(seen: Observations) -> Iterator[Fault]:
     if seen.reload_error:
         summary = f"Its last reload failed, so its next start may fail too ({seen.reload_error})."
         yield Fault("reload-failed", WARNING, seen.node, summary)
+    elif seen.config_error and not seen.lacks_descriptors:  # without descriptors, no file can be read
+        summary = f"It could not restart with its current configuration files ({seen.config_error})."
+        yield Fault("config-invalid", WARNING, seen.node, summary)
     if seen.renewal_error:
         summary = f"No server renews its certificate and keys ({seen.renewal_error})."
         yield Fault("renewal-failing", WARNING, seen.node, summary)

@@ -1,0 +1,66 @@
+"""Notices configuration files that the agent could not restart with, before anyone reloads or restarts it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.app.settings import grpc_tls_settings, tls_settings
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.origins import Origins, locating
+from pyconsul_agent.config.sources import current_files
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.tls import contents
+from pyconsul_agent.errors import ConfigError
+
+INTERVAL_S = 10.0
+
+
+class ConfigCheck:
+    """Reads the configuration and TLS files regularly, and validates them when they have changed. It applies nothing.
+
+    `reread` and `load_tls` do what a start does, and raise ConfigError. The files are read in a thread of their own,
+    so a hung file system delays nothing else.
+    """
+
+    def __init__(
+        self, options: Options, env: Env, reread: Callable[[], Options], load_tls: Callable[[Options], object]
+    ) -> None:
+        self._options = options
+        self._env = env
+        self._reread = reread
+        self._load_tls = load_tls
+        self.error = ""
+        """Why the files that are on disk now would be refused; empty if they are valid."""
+
+    async def run(self) -> None:
+        """Check until cancelled. Returns at once if the agent has no configuration files that can be read twice."""
+        if not self._is_repeatable(self._options.origins):
+            return
+        worker = self._env.blocking.worker("configuration check")
+        validated = tuple(self._options.origins.files), await worker(self._tls_files)
+        while True:
+            await sleep(INTERVAL_S)
+            try:
+                on_disk = await worker(self._config_files), await worker(self._tls_files)
+                if on_disk != validated:
+                    fresh = await worker(self._reread)
+                    with locating(fresh.origins):
+                        self._load_tls(fresh)
+                    self._options, validated = fresh, on_disk
+            except (ConfigError, OSError, ValueError) as error:
+                self.error = str(error)
+            else:
+                self.error = ""
+
+    def _is_repeatable(self, origins: Origins) -> bool:
+        """Return whether there are paths, and none is a pipe, as with `-config-file /dev/stdin`."""
+        files = self._env.files
+        return bool(origins.paths) and all(files.is_file(path) or files.is_dir(path) for path in origins.paths)
+
+    def _config_files(self) -> tuple[tuple[str, str], ...]:
+        return current_files(self._options.origins, self._env.files)
+
+    def _tls_files(self) -> list[tuple[str, bytes]]:
+        rpc, https, _ = tls_settings(self._options)
+        return contents(self._env.files, rpc, https, grpc_tls_settings(self._options))
