@@ -106,6 +106,8 @@ class Renewal:
             wait_s = min(
                 WAIT_S, self._identity_store.renewal_in_s or self._identity_store.identity.grant.lifetime_s / 4
             )
+            if failures:
+                wait_s = min(wait_s, PAUSE_S)  # the error is reported until a response arrives
             reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
