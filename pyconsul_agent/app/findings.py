@@ -223,8 +223,11 @@ class Findings:
     # --- observations that take time --------------------------------------------------------------------------------
 
     async def _with_leader(self, seen: Observations) -> Observations:
-        """Call the first server, and the others unless that one names a leader."""
-        servers = self._node.servers_to_call()
+        """Call the first server and those that a client avoids, and the others unless one names a leader."""
+        node = self._node
+        servers = node.servers_to_call()
+        avoided = node.unreachable_servers() if isinstance(node, ClientNode) else ()
+        at_once = [server for server in servers if server == servers[0] or server in avoided]
         leaders: dict[str, str] = {}
         errors: dict[str, str] = {}
 
@@ -236,14 +239,17 @@ class Findings:
             except (ConsulError, TimeoutError) as error:
                 errors[server.name] = _reason(error)
 
-        for some in (servers[:1], servers[1:]):
+        for some in (at_once, [server for server in servers if server not in at_once]):
             if some and not any(leaders.values()):
                 await all_of([call(server) for server in some])
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
             reason = f"{', '.join(sorted(leaders))} answered without one"
-        if not self._options.server and leaders and (first := servers[0].name) in errors:
-            seen = replace(seen, broken_link_in_use=BrokenLink(seen.node, first, errors[first]))
+        if isinstance(node, ClientNode):
+            unreachable = [server for server in servers if leaders and server.name in errors]
+            node.avoid_servers(unreachable)
+            links = tuple(BrokenLink(seen.node, server.name, errors[server.name]) for server in unreachable)
+            seen = replace(seen, broken_client_links=links)
         return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
 
     async def _with_tokens(self, seen: Observations) -> Observations:

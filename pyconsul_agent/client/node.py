@@ -301,6 +301,14 @@ class ClientNode(LanMember):
         """Whom this agent depends on, the one in use first."""
         return self._router.servers
 
+    def unreachable_servers(self) -> Sequence[ServerAddress]:
+        """Return the servers that were last passed to `avoid_servers`, and are still known."""
+        return self._router.unreachable
+
+    def avoid_servers(self, unreachable: Sequence[ServerAddress]) -> None:
+        """Prefer other servers to these, which have just failed a probe."""
+        self._router.avoid(unreachable)
+
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call one server once, outside the limit on calls. Raises ConsulError."""
         return await self._pool.probe(server, method, request)

@@ -6,7 +6,7 @@ Implements `agent.delegate.Caller`. The order of servers is `server_list`'s, the
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S, ServerList
@@ -24,6 +24,7 @@ from pyconsul_agent.errors import (
     UnknownMethod,
     Unsent,
 )
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import QueryOptions, SnapshotRequest
@@ -73,6 +74,23 @@ class Router:
     def servers(self) -> tuple[ServerAddress, ...]:
         """Known servers, the one in use first."""
         return self._list.servers
+
+    @property
+    def unreachable(self) -> tuple[ServerAddress, ...]:
+        """The servers that are avoided."""
+        return self._list.unreachable
+
+    def avoid(self, unreachable: Collection[ServerAddress]) -> None:
+        """Prefer other servers to those that have just failed a probe.
+
+        Gossip can hold a server for alive while its server port drops every packet. Calls then hang without failing,
+        so nothing would turn the list. A single missed probe may be a pause, and only diverts new calls. From the
+        second in a row, the calls that wait at that server fail.
+        """
+        for server in self._list.unreachable:
+            if server in unreachable:
+                self._pool.abort_if_silent(endpoint(server.host, server.port))
+        self._list.avoid(unreachable)
 
     def start(self) -> None:
         """Begin to rebalance."""

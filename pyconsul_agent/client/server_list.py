@@ -1,12 +1,14 @@
 """The order in which a client agent asks the servers it knows (docs/internals/rpc.md#client-side). Pure.
 
 The first server is used until a call to it fails for whatever reason; then it goes to the end. From time to time the
-list is shuffled, so that clients spread over the servers again after failures.
+list is shuffled, so that clients spread over the servers again after failures. Servers that are known to be unreachable
+stay at the end.
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Collection
 
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 
@@ -22,6 +24,7 @@ class ServerList:
     def __init__(self, random: random.Random) -> None:
         self._random = random
         self._servers: tuple[ServerAddress, ...] = ()
+        self._unreachable: frozenset[ServerAddress] = frozenset()
 
     def __len__(self) -> int:
         return len(self._servers)
@@ -36,6 +39,20 @@ class ServerList:
         """The server to use now."""
         return self._servers[0] if self._servers else None
 
+    @property
+    def unreachable(self) -> tuple[ServerAddress, ...]:
+        """The known servers that are avoided."""
+        return tuple(server for server in self._servers if server in self._unreachable)
+
+    def avoid(self, unreachable: Collection[ServerAddress]) -> None:
+        """Keep these servers behind all others, until the next call of this method."""
+        self._unreachable = frozenset(unreachable)
+        self._keep_unreachable_last()
+
+    def _keep_unreachable_last(self) -> None:
+        if self._unreachable:
+            self._servers = tuple(sorted(self._servers, key=lambda server: server in self._unreachable))
+
     def add(self, server: ServerAddress) -> None:
         """A server appeared, or one of the same name has a new address and keeps its place."""
         for place, known in enumerate(self._servers):
@@ -43,6 +60,7 @@ class ServerList:
                 self._servers = (*self._servers[:place], server, *self._servers[place + 1 :])
                 return
         self._servers = (*self._servers, server)
+        self._keep_unreachable_last()
 
     def remove(self, name: str) -> ServerAddress | None:
         """A server is gone; returns what was known of it."""
@@ -56,6 +74,8 @@ class ServerList:
         """A call to `server` failed: rotate it to the end, unless another call has done so already."""
         if len(self._servers) > 1 and self._servers[0] == server:
             self._servers = (*self._servers[1:], server)
+            if any(other not in self._unreachable for other in self._servers[:-1]):
+                self._keep_unreachable_last()
 
     def shuffled(self) -> list[ServerAddress]:
         """A new order to try out; see `adopt`."""
@@ -73,6 +93,7 @@ class ServerList:
             return False
         kept = [server for server in order if server in known]
         self._servers = (*kept, *(server for server in self._servers if server not in set(kept)))
+        self._keep_unreachable_last()
         return True
 
     def rebalance_after_s(self, nodes: int) -> float:

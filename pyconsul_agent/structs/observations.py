@@ -142,8 +142,8 @@ class Observations(Record, kw_only=True):
     """Why it knows no leader."""
     call_errors: Mapping[str, str] = field(default_factory=dict)
     """By server, if none of those that were called has answered."""
-    broken_link_in_use: BrokenLink | None = None
-    """To the server that a client uses, while another server responds."""
+    broken_client_links: tuple[BrokenLink, ...] = ()
+    """From a client to the servers that it avoids, while another server responds."""
     has_leader_report: bool = True
     """Whether this agent leads, or has a recent report from a server that does."""
     join_error: str = ""

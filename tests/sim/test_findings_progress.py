@@ -131,10 +131,24 @@ def test_one_direction_between_followers_that_refuses_new_connections_lowers_the
     run(scenario, servers=servers)
 
 
-def test_a_client_that_cannot_reach_the_server_it_uses_is_named():
+def test_a_client_that_cannot_reach_the_server_it_uses_takes_another_and_is_named():
     async def scenario(idle):
         in_use = idle.site.cluster.nodes[idle.client.agent.delegate.servers_to_call()[0].name]
-        idle.network.block_port(idle.client.host, in_use.host, SERVER_PORT)
+        api, now = API(idle.site.env.net, idle.client), idle.site.world.loop.time
+        index = (await api.ask("GET /v1/kv/key")).headers["x-consul-index"]
+        watch = asyncio.create_task(api.ask(f"GET /v1/kv/key?raw&index={index}", timeout_s=60))
+        await asyncio.sleep(1)
+        idle.network.cut(idle.client.host, in_use.host)  # gossip still reaches it through the others
+        blocked_at = now()
+        await asyncio.sleep(10)
+        assert (await api.ask("PUT /v1/kv/key", "1", timeout_s=1)).status == 200
+        assert (await watch).status == 500
+        assert now() - blocked_at < 20
+        router = idle.client.agent.delegate._router
+        for _ in range(6):  # other errors turn the list, but never back to that server
+            router._list.failed(router.first())
+            assert (await api.ask("PUT /v1/kv/key", "1", timeout_s=1)).status == 200
+            await asyncio.sleep(3)
         assert in_use.name in await idle.found("link-broken", "warning", idle.client)
         idle.network.heal()
         await idle.until_well()
@@ -339,7 +353,18 @@ def test_a_client_that_no_server_renews_is_named(monkeypatch):
             await idle.client.stop()
             idle.client.start()
             assert "refused by the test" in await idle.found("renewal-failing", "warning", idle.client)
-        await idle.until_well(120)
+        await idle.until_well(QUIET_S)
+
+    run(scenario, is_enrolled=True, servers=1)
+
+
+def test_one_failed_round_of_renewal_is_no_finding():
+    async def scenario(idle):
+        await idle.leader.stop()  # cuts the request at which the client waits
+        idle.leader.start()
+        for _ in range(20):
+            await asyncio.sleep(2)
+            assert "renewal-failing" not in [each["Kind"] for each in await idle.oracle.findings(idle.client)]
 
     run(scenario, is_enrolled=True, servers=1)
 

@@ -49,15 +49,16 @@ def logs(seen: Observations) -> Iterator[Fault]:
 
 
 def links(seen: Observations) -> Iterator[Fault]:
-    """Report each server that other servers cannot connect to, and a client that cannot reach the server it uses."""
+    """Report each server that other servers cannot connect to, and a client that cannot reach a server."""
     by_target: dict[str, list[BrokenLink]] = {}
     for link in seen.server.broken_links:
         by_target.setdefault(link.target, []).append(link)
     for target, broken in by_target.items():
         sources = ", ".join(sorted(link.source for link in broken))
         yield Fault("link-broken", WARNING, target, f"{sources} cannot connect to its server port ({broken[0].error}).")
-    if link_in_use := seen.broken_link_in_use:
-        summary = f"It sends its calls to {link_in_use.target}, which it cannot reach ({link_in_use.error})."
+    if avoided := seen.broken_client_links:
+        targets = ", ".join(sorted(link.target for link in avoided))
+        summary = f"It cannot reach the server port of {targets} ({avoided[0].error}), and uses another server."
         yield Fault("link-broken", WARNING, seen.node, summary)
 
 

@@ -48,6 +48,19 @@ def test_failure_rotates_the_first_server_once():
     assert servers.servers == (TWO, THREE, ONE)
 
 
+def test_an_unreachable_server_stays_last_unless_no_other_is_left_to_try():
+    servers = listing(ONE, TWO, THREE)
+    servers.avoid([ONE])
+    servers.failed(TWO)
+    servers.failed(THREE)
+    assert servers.servers == (TWO, THREE, ONE)
+    servers.adopt([ONE, THREE, TWO])
+    assert servers.servers == (THREE, TWO, ONE)
+    servers.remove(TWO.name)
+    servers.failed(THREE)
+    assert servers.first == ONE
+
+
 def test_the_only_server_is_kept():
     servers = listing(ONE)
     servers.failed(ONE)
