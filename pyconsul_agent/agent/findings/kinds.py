@@ -165,7 +165,7 @@ ENROLLED_ACTIONS: Mapping[str, str] = {
         "An enrolled agent fetches the key by itself once it reaches a server's port 8300. Stop one that was removed, "
         "enroll a new one with a join token, and give a Consul agent new files from `cluster credentials -renew`."
     ),
-    "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE}",
+    "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} One that has lost its disk must enroll again.",
     "server-missing": f"Read that server's log and start it. {_OR_REMOVE}",
     "agent-failed": f"Start that agent. {_OR_REMOVE}",
 }

@@ -26,6 +26,10 @@ LAPSES_WARNED = 3
 """A restart or a pause makes one."""
 KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
 ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
+SECOND_CLUSTER = (
+    "If this server lost its disk and was started with -init again, it has founded a second cluster. "
+    "Then erase its data, and replace it with a join token of the real cluster."
+)
 TLS_ERRORS = ("x509: ", "tls: ")
 
 
@@ -80,6 +84,8 @@ def _gossip(seen: Observations) -> Iterator[Fault]:
         yield Fault("join-failed", CRITICAL if seen.leaderless else WARNING, seen.node, f"It cannot join ({first}).")
     for host, reason in seen.wrong_keys.items():
         summary = f"An agent at {host} tries to reach {seen.node} with another gossip key ({reason})."
+        if seen.is_enrolled and seen.is_server and not seen.peers:
+            summary += f" {SECOND_CLUSTER}"
         yield Fault("gossip-key-wrong", WARNING, "", summary, host)
 
 
@@ -120,10 +126,12 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
         return
     voters = [each for each in server.judged if each.is_voter]
     healthy, quorum = sum(not (each.silence or each.lag) for each in voters), len(voters) // 2 + 1
-    if healthy <= quorum:
+    if server.commit_stalled_s:
+        yield Fault("no-failure-tolerance", WARNING, "", "No server can be spared: writes are already stalled.")
+    elif healthy <= quorum:
         summary = f"The next server that fails stops the cluster: healthy voters {healthy}, needed {quorum}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
-    elif server.failure_tolerance == 0 and not server.commit_stalled_s:
+    elif server.failure_tolerance == 0:
         summary = "The next server that fails can stop the cluster: not all voters can connect to each other."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
 

@@ -90,6 +90,18 @@ def test_observations_give_findings(seen, found):
     assert ", ".join(f"{each.severity} {each.kind} {each.node}" for each in judged(**seen).findings) == found
 
 
+def test_a_stalled_cluster_is_not_said_to_stop_at_the_next_failure():
+    stalled = judged(**leading(A, B, JudgedServer("c", True, lag="slow"), commit_stalled_s=9.0))
+    (summary,) = (each.summary for each in stalled.findings if each.kind == "no-failure-tolerance")
+    assert "already stalled" in summary
+
+
+@pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((heard("b"),), False)])
+def test_a_lone_enrolled_server_that_strangers_call_may_be_a_wiped_founder(peers, is_warned):
+    ledger = judged(**leading(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_KEY_FITS})
+    assert ledger.findings[0].summary.endswith("a join token of the real cluster.") == is_warned
+
+
 def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
     ledger, lagging = FindingTracker(), leading(A, B, JudgedServer("c", True, lag="slow"))
     for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
