@@ -136,6 +136,7 @@ class Agent:
         )
         self._joins = Joins(options, env, self.delegate, self._log)
         self._make_agent_side()
+        self._config_check = ConfigCheck(options, env, reread, self._contexts) if reread else None
         sources = FindingSources(
             certificates=self._certificates,
             tokens=self._own_tokens,
@@ -156,7 +157,6 @@ class Agent:
         self._reloader = Reloader(
             reread, env.blocking, self._registry, self._log, self._take_over, SystemdNotifier(env.environ)
         )
-        self._config_check = ConfigCheck(options, env, reread, self._contexts) if reread else None
 
     def _make_agent_side(self) -> None:
         """Services, checks and events of this node; they see the cluster side as one delegate."""
