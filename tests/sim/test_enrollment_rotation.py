@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.compose import REMOVED
-from pyconsul_agent.cli.systemd import unit_text
+from pyconsul_agent.cli.systemd import Unit
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.pem import certificates as der_of
@@ -198,7 +198,7 @@ def test_a_removed_machine_stops_and_its_name_is_free_again():
         await remove(site, "n2")
         await site.join(await site.token(), name="n2")
         assert client.exit_codes == [REMOVED]
-        assert f"RestartPreventExitStatus={REMOVED}\n" in unit_text(["pyconsul"])
+        assert f"RestartPreventExitStatus={REMOVED}\n" in Unit(program=("pyconsul",), flags=()).text()
         assert "this machine was removed from the cluster" in await site.refusal(client)
 
     simulate(scenario)
