@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.events import Event, Events
     from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
     from pyconsul_agent.api.kv import KV
-    from pyconsul_agent.api.kv_calls import Entry
+    from pyconsul_agent.api.kv_calls import Entry, Expiry
     from pyconsul_agent.api.live_settings import LiveSettings
     from pyconsul_agent.api.locks import Lock
     from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
@@ -86,6 +86,7 @@ __all__ = [  # noqa: RUF022
     "ACL", "ACLDisabled", "APIError", "Address", "Agent", "AuthMethod", "Awaited", "BadRequest", "BindingRule",
     "Blocking", "BlockingClient", "CA", "Catalog", "CatalogService", "Check", "CheckOptions", "Client", "Cluster",
     "ConfigEntries", "ConfigError", "Connection", "Consul", "ConsulError", "Document", "Duration", "Entry", "Event",
+    "Expiry",
     "Events", "Grants", "Health", "HealthCheck", "Identity", "Instance", "Intention", "Intentions", "KV", "Keyring",
     "Leaf", "Link", "LocalAgent", "LocalHealth", "Lock", "LockConflict", "LockLost", "LockTimeout", "Member",
     "NoAnswer", "NoLeader", "Node", "NodeServices", "NotFound", "Operator", "Options", "PermissionDenied", "Policy",
@@ -120,7 +121,7 @@ _NAMES = {
     "api.events": "Event Events",
     "api.health": "Health HealthCheck Instance Node ServiceInfo Status",
     "api.kv": "KV",
-    "api.kv_calls": "Entry",
+    "api.kv_calls": "Entry Expiry",
     "api.live_settings": "LiveSettings",
     "api.locks": "Lock",
     "api.mesh": "CA ConfigEntries Intention Intentions Leaf Root",

@@ -208,6 +208,8 @@ METHODS: Mapping[str, Access] = {
     "Internal.ServiceGateways": _SERVICE_READ.viewing(visible),
     "Internal.ServiceTopology": _SERVICE_READ.viewing(visible),
     "KVS.Apply": needs_what("key:write on dir_ent.key, for a tree key:write-prefix", _writes_key),
+    "KVS.ApplyExpiring": needs_what("key:write on dir_ent.key", _writes_key),
+    "KVS.Expiries": VALID.judged("key:read on each key"),
     "KVS.Get": needs_what("key:read on key", lambda by, request: may_get_key(by, request.key)),
     "KVS.List": _READ_FILTERED,
     "KVS.ListKeys": VALID.judged(_WHOLE_KEYS),

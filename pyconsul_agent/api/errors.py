@@ -11,6 +11,7 @@ from urllib.parse import unquote
 from pyconsul_agent.errors import ConsulError, one_line
 
 TEXT_CHARACTERS_MAX = 2000
+NO_EXPIRY = "keys cannot expire through this agent: it runs Consul or an older pyconsul"
 
 
 class RequestFailed(ConsulError):
@@ -212,7 +213,7 @@ def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
     error = kind(text, status)
     error.method, error.target, error.body = method, target, body
     is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not re.search(_NO_LEADER_REACHED, said)
-    error.outcome_unknown = is_doubtful and _is_write(method)
+    error.outcome_unknown = is_doubtful and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED
     return error
 
 
@@ -234,6 +235,8 @@ def _explained(method: str, path: str, status: int, body: bytes) -> str:
         return f"this Consul takes no name that begins with a slash or has two in a row: {path!r}"
     if status == HTTPStatus.BAD_REQUEST and not text and not path.isprintable():
         return f"this Consul takes no name with unprintable characters: {path!r}"
+    if status == HTTPStatus.NOT_FOUND and path.startswith("/v1/kv-expiry/"):
+        return NO_EXPIRY
     if text.startswith("<"):
         return f"{method} {path}: status {status} with a web page, not an answer of Consul's API"
     mismatch = re.search(r"cannot unmarshal (\w+).*? into Go (?:struct field \S*?(\w+)|value) of type (\S+)", text)

@@ -18,13 +18,17 @@ from pyconsul_agent.api.calls import (
     unsigned,
 )
 from pyconsul_agent.api.changes import Rollback, Version, forget_values, roll_back_tree, version_at, versions
+from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.errors import LockConflict, NotFound
 from pyconsul_agent.api.kv_calls import (
     KV_PATH,
     Entry,
+    Expiry,
     delete_key,
     delete_tree,
+    expiring,
     read_any_key,
+    read_expiry,
     read_key,
     read_names,
     read_tree,
@@ -132,10 +136,26 @@ class KV(Group[M]):
 
     @operation
     def put(
-        self, key: str, value: str | bytes, *, cas: int | None = None, flags: int = 0, **options: Unpack[Options]
+        self,
+        key: str,
+        value: str | bytes,
+        *,
+        cas: int | None = None,
+        flags: int = 0,
+        expire_after: Duration | None = None,
+        **options: Unpack[Options],
     ) -> Call[bool]:
-        """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not."""
-        return write_key(key, value, flags, options, cas=checked_index(cas))
+        """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not.
+
+        With `expire_after`, the key is deleted after that time; without it, the key becomes permanent. If the agent or
+        a server cannot expire keys, nothing is written and APIError is raised.
+        """
+        return expiring(write_key(key, value, flags, options, cas=checked_index(cas)), expire_after)
+
+    @operation
+    def expiry(self, key: str, **options: Unpack[ReadOptions]) -> Call[Expiry | None]:
+        """Return when `key` expires, or None if it is permanent or does not exist."""
+        return read_expiry(key, options)
 
     @operation
     def acquire(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import Any
 
@@ -21,10 +22,12 @@ from pyconsul_agent.api.calls import (
     unsigned,
     writing,
 )
+from pyconsul_agent.api.durations import Duration, duration_text
 from pyconsul_agent.api.errors import refusal
 from pyconsul_agent.api.rows import first, go, many, one
 
 KV_PATH = "/v1/kv/"
+EXPIRY_PATH = "/v1/kv-expiry/"
 TXN = "/v1/txn"
 
 
@@ -42,6 +45,16 @@ class Entry:
     def text(self) -> str:
         """The value as text. Raises UnicodeDecodeError when it is none."""
         return self.value.decode()
+
+
+@dataclass(frozen=True, slots=True)
+class Expiry:
+    """When a key expires. `remaining` and `expires_at` are estimates: the key may last longer."""
+
+    key: str
+    expire_after: timedelta
+    remaining: timedelta
+    expires_at: datetime
 
 
 def read_key(key: str, options: ReadOptions) -> Call[Entry | None]:
@@ -63,6 +76,19 @@ def write_key(key: str, value: str | bytes, flags: int, options: Options, **cond
     """The write of one key, with at most one of `cas`, `acquire` and `release`."""
     query = {"flags": unsigned("flags", flags or 0) or None, **condition}
     return writing("PUT", KV_PATH + escaped(key), one(bool), options, encoded(value), query)
+
+
+def expiring(write: Call[bool], after: Duration | None) -> Call[bool]:
+    """Return a write of `write_key` that expires. It uses a route which agents that cannot expire keys do not have."""
+    if after is None:
+        return write
+    path = EXPIRY_PATH + write.path.removeprefix(KV_PATH)
+    return replace(write, path=path, query={**write.query, "expire-after": duration_text(after)})
+
+
+def read_expiry(key: str, options: ReadOptions) -> Call[Expiry | None]:
+    """Return the read of one key's expiry."""
+    return reading(EXPIRY_PATH + escaped(key), first(Expiry), options)
 
 
 def delete_key(key: str, cas: int | None, options: Options) -> Call[bool]:

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 from pyconsul_agent.api.calls import escaped
 from pyconsul_agent.api.connection import Connection, checked_token, from_environment
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.kv_calls import TXN
+from pyconsul_agent.api.kv_calls import EXPIRY_PATH, TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.embed.agent import Agent
@@ -76,6 +76,8 @@ class RunningAgent(Agent):
         path = target.partition("?")[0]
         if method == "PUT" and path.startswith(KV):
             await self._note_if_new(path)
+        elif method == "PUT" and path.startswith(EXPIRY_PATH):
+            await self._note_if_new(KV + path.removeprefix(EXPIRY_PATH))
         elif method == "PUT" and path == TXN:
             for operation in (step.get("KV") or {} for step in json.loads(body)):
                 if operation.get("Verb") in ("set", "cas", "lock", "unlock") and operation.get("Key"):

@@ -30,7 +30,7 @@ from pyconsul_agent.state import (
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Txn
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import Duration, wire
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.config_kinds import kind_of, name_of
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -38,6 +38,7 @@ from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.federation import FederationStateRequest
 from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.structs.intention_requests import IntentionRequest
+from pyconsul_agent.structs.key_expiry import KEYS_AGED
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
     DeregisterRequest,
@@ -89,6 +90,13 @@ def _kvs(txn: Txn, body: bytes) -> bool | None:
 def decoded_kvs(request: KVSRequest, txn: Txn, body: bytes) -> bool | None:
     """The handler of a KV command whose body has been decoded."""
     txn.op = request.op
+    result = _write_key(txn, request)
+    if request.expire_after > 0 and result is not False and not request.op.startswith("delete"):
+        txn.expire(request.dir_ent.key, request.expire_after)
+    return result
+
+
+def _write_key(txn: Txn, request: KVSRequest) -> bool | None:
     entry = request.dir_ent
     match request.op:
         case "set":
@@ -237,6 +245,9 @@ def _system_metadata(txn: Txn, body: bytes) -> bool | None:
     txn.op = request.op
     if request.op == system.NODE_INDEXES:
         txn.set_index(system.NODE_INDEXES)
+        return True
+    if request.op == KEYS_AGED and request.entry is not None:
+        txn.store.expiries.age(request.entry.modify_index, Duration(int(request.entry.value)), txn.now)
         return True
     if request.entry is None or request.op not in ("upsert", "delete"):
         raise RPCError(f"Invalid SystemMetadata operation '{request.op}'")

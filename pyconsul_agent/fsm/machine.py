@@ -1,7 +1,7 @@
 """The replicated state machine that raft drives: applies log entries, and saves and restores snapshots.
 
 What it must not know: raft's terms and votes (but for chunking), the network, any clock. `now` is a function handed in
-that only dates lock delays, which are local to a server.
+that only dates lock delays and the timers of expiring keys, which are local to a server.
 """
 
 from __future__ import annotations
@@ -121,7 +121,9 @@ class StateMachine:
                 request = decode(KVSRequest, data[1:])
             except DecodeError as error:
                 return error
-            if request.op == "set" and not (request.dir_ent.flags or request.dir_ent.lock_index):
+            if request.op == "set" and not (
+                request.dir_ent.flags or request.dir_ent.lock_index or request.expire_after
+            ):
                 kv.set_value(self.store, index, request.dir_ent.key, request.dir_ent.value)
                 if self._measure is not None:
                     self._measure(kind, "set", "", self._now() - began)
@@ -160,6 +162,7 @@ class StateMachine:
         fresh, chunks = stream.read(pieces)
 
         def switch() -> None:
+            fresh.expiries.restart(self._now())
             self.store.restore(fresh)
             self._chunks = chunks
             self._warn_of_findings()

@@ -16,6 +16,7 @@ from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
+from pyconsul_agent.state.key_expiry import Expiry
 from pyconsul_agent.state.registration import node_of
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
@@ -40,6 +41,7 @@ from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.intention import Intention
+from pyconsul_agent.structs.key_expiry import ExpiringEntry
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.prepared_query import PreparedQuery
@@ -111,7 +113,7 @@ def _records(image: Image, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]
         for row in _sorted(image, table):
             yield kind, encode(row)
     for row in _sorted(image, "kvs"):
-        yield CommandType.KVS, encode(row)
+        yield CommandType.KVS, encode(_with_expiry(row, image.expiries.get(row.key)))
     for row in _sorted(image, "tombstones"):
         yield CommandType.TOMBSTONE, encode(DirEntry(key=row.key, modify_index=row.index))
     for row in _sorted(image, "prepared-queries"):
@@ -146,6 +148,12 @@ CONNECT_TABLES = (
     (CommandType.CONNECT_CA_PROVIDER, "connect-ca-builtin"),
     (CommandType.CONNECT_CA_CONFIG, "connect-ca-config"),
 )
+
+
+def _with_expiry(row: DirEntry, expiry: Expiry | None) -> DirEntry:
+    if expiry is None:
+        return row
+    return converted(row, ExpiringEntry, expire_after=expiry.after, expire_left=expiry.left, expire_index=expiry.index)
 
 
 def _sorted(image: Image, table: str) -> Iterator[Any]:
@@ -238,6 +246,9 @@ class _Loader:
     def _key(self, value: Any) -> None:
         entry = build(DirEntry, value)
         self.tables.kvs.put(entry.key, entry)
+        if type(value) is dict and b"ExpireAfter" in value:
+            timer = build(ExpiringEntry, value)
+            self.store.expiries.rows[entry.key] = Expiry(timer.expire_after, timer.expire_left, timer.expire_index)
 
     def _session(self, value: Any) -> None:
         session = self._build(Session, value)

@@ -454,6 +454,16 @@ class Raft:
         """Highest index of log or snapshot, durable or not."""
         return self._s.log.last
 
+    def entries_after(self, index: int, bytes_max: int) -> list[LogEntry] | None:
+        """Return all entries after `index`, or None if they are not in memory or exceed `bytes_max`."""
+        log = self._s.log
+        if index == log.last:
+            return []
+        if not max(log.first, log.offset) <= index + 1 <= log.last:
+            return None
+        entries = log.entries(index + 1, log.last, bytes_max)
+        return entries if entries[-1].index == log.last else None
+
     @property
     def last_term(self) -> int:
         """Term of `last_index`."""

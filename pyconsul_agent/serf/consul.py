@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record, field
-from pyconsul_agent.structs.member import OURS, Member, MemberStatus
+from pyconsul_agent.structs.member import ABILITIES, OURS, SERVER_ABILITIES, Member, MemberStatus
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
@@ -63,6 +63,8 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
         "ft_fs": "1",
         "ft_si": "1",
     }
+    if options.release:
+        tags[ABILITIES] = ",".join(SERVER_ABILITIES)
     if options.bootstrap or options.expect == 1:
         tags["bootstrap"] = "1"
     elif options.expect:
@@ -125,6 +127,8 @@ class ServerInfo(Record, kw_only=True):
     use_tls: bool = False
     status: MemberStatus = MemberStatus.NONE
     features: dict[str, int] = field(default_factory=dict)
+    abilities: tuple[str, ...] = ()
+    """What it can do that Consul and pyconsul 0.3.0 cannot."""
 
     @property
     def short_name(self) -> str:
@@ -173,6 +177,7 @@ def parse_server(member: Member) -> ServerInfo | None:
         use_tls="use_tls" in tags,
         status=member.status,
         features=features,
+        abilities=tuple(tags[ABILITIES].split(",")) if ABILITIES in tags else (),
     )
 
 

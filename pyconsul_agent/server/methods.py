@@ -21,6 +21,7 @@ from pyconsul_agent.server.endpoints.health import Health
 from pyconsul_agent.server.endpoints.history import History
 from pyconsul_agent.server.endpoints.intention import Intentions
 from pyconsul_agent.server.endpoints.internal import Internal
+from pyconsul_agent.server.endpoints.key_expiry import ExpiringKeys
 from pyconsul_agent.server.endpoints.keyring import Keyrings
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.metrics_history import RecordedMetrics
@@ -41,6 +42,7 @@ from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import Endpoint, HTTPCall, Remote
+from pyconsul_agent.structs.member import KEY_EXPIRY, MemberStatus
 from pyconsul_agent.version import VersionGate
 
 if TYPE_CHECKING:
@@ -84,16 +86,19 @@ def offered(
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
     catalog = Catalog(store, raft, blocking, near, datacenters.names, gate)
+    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready)
+    lists = config.acl is not None and config.acl.key_list_policy
     families: Sequence[Family] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
         AgentOrders(store, catalog, core.lan, env.uuid),
         Health(store, blocking, near),
-        KeyValues(store, raft, blocking, now, ready=consistency.ready),
+        keys,
+        ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _servers_without(core, KEY_EXPIRY), lists=lists),
         History(
             core.history, store, raft, blocking, log, last_index=lambda: raft.last_index, settled=lambda: raft.settled,
             servers=lambda: _server_names(core), applied=lambda: raft.applied_index, prove=consistency.prove,
-            own_id=config.raft_server.id, lists=config.acl is not None and config.acl.key_list_policy,
+            own_id=config.raft_server.id, lists=lists,
         ),
         Sessions(
             store, raft, blocking, timers,
@@ -139,6 +144,14 @@ def _server_names(core: Core) -> dict[str, str]:
     names = {server.id: server.address for server in core.raft.configuration()[0].servers or ()}
     known = servers_by_id(core.lan.members(), core.config.datacenter)
     return names | {id_: info.name for id_, info in known.items() if info.is_ours or id_ in names}
+
+
+def _servers_without(core: Core, ability: str) -> list[str]:
+    """Return the names of the servers that are alive or in the raft configuration, and do not announce an ability."""
+    members = {server.id for server in core.raft.configuration()[0].servers or ()}
+    known = core.datacenters.servers_in(core.config.datacenter)
+    present = (info for info in known if info.id in members or info.status is MemberStatus.ALIVE)
+    return sorted({info.short_name for info in present if ability not in info.abilities})
 
 
 def _of_mesh(

@@ -97,8 +97,10 @@ def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[b
 # --- writes ---------------------------------------------------------------------------------------------------
 
 
-def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True) -> DirEntry:
+def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True, keep_expiry: bool = False) -> DirEntry:
     """Store `entry` and return the row as it is then; an unchanged one is not written and moves no index."""
+    if not keep_expiry:
+        txn.cancel_expiry(entry.key)
     existing = txn.tables.kvs.get(entry.key)
     session = entry.session
     if keep_session:
@@ -122,6 +124,8 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True) -> DirEntry:
 def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None:
     """As a transaction of one `put` of an entry with nothing but key and value: the most frequent command."""
     old = store.tables.kvs.rows.get(key)
+    if store.expiries.rows:
+        store.expiries.discard(key)
     if old is None:
         store.commit_key(DirEntry(key=key, value=value, create_index=index, modify_index=index))
     elif (old.value or b"") != (value or b"") or old.flags or old.lock_index:
@@ -156,6 +160,7 @@ def delete(txn: Txn, key: bytes) -> None:
     """Delete a key, leaving a tombstone."""
     if txn.tables.kvs.get(key) is None:
         return
+    txn.cancel_expiry(key)
     _bury(txn, key)
     txn.delete(txn.tables.kvs, key)
     txn.set_index(KVS)
@@ -176,6 +181,9 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
     """Delete all keys with `prefix`, leaving one tombstone under the prefix (none for the empty one)."""
     if not txn.tables.kvs.has_prefix(prefix):
         return
+    if txn.store.expiries.rows:
+        for key in txn.tables.kvs.keys(prefix):
+            txn.cancel_expiry(key)
     txn.delete_prefix(txn.tables.kvs, prefix)
     if txn.tables.tombstones.count(prefix) > (prefix in txn.tables.tombstones.rows):
         txn.set_index(TREE_DELETED)  # compat: in Consul the index of a list inside the tree falls

@@ -84,7 +84,7 @@ def invalidate(txn: Txn, session: Session) -> None:
         if session.behavior == DELETE:
             kv.delete(txn, held.key)
         else:
-            kv.put(txn, replace(held, session=""), keep_session=False)
+            kv.put(txn, replace(held, session=""), keep_session=False, keep_expiry=True)
         txn.delay_lock(held.key, session.lock_delay)
     queries = txn.tables.prepared_queries.lookup("session", key)
     for query in queries:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pyconsul_agent.patterns import pattern
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.state.changed_nodes import ChangedNodes
+from pyconsul_agent.state.key_expiry import Expiry, KeyExpiries
 from pyconsul_agent.state.recorder import Cleared, Recorder, Replaced
 from pyconsul_agent.state.table import Table, fold, join
 from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
@@ -346,6 +347,7 @@ class Image(Record):
     """Table name -> key -> row. The dicts are copies; the rows are shared with the store, and immutable."""
     order: dict[str, list[bytes]] = field(default_factory=dict)
     """Keys of each table, sorted. To sort a large one anew would stop every other thread for tens of milliseconds."""
+    expiries: dict[bytes, Expiry] = field(default_factory=dict)
 
     @property
     def last_index(self) -> int:
@@ -363,6 +365,8 @@ class Store:
         self.tables = Tables()
         """The replicated part; all other fields are local to this server. Once the store is in use, only a `Txn`,
         `commit_key` and `restore` change it."""
+        self.expiries = KeyExpiries()
+        """Changes together with `tables`. Servers may differ in it, so no command's effect on a table depends on it."""
         self.watchers = WatchRegistry()
         self.changed_nodes = ChangedNodes()
         self.lock_delays = LockDelays()
@@ -401,7 +405,7 @@ class Store:
         self._versions[CATALOG] += catalog
 
     def begin(self, index: int, now: float = 0.0) -> Txn:
-        """A write transaction at raft index `index`; `now` only dates lock delays. One at a time."""
+        """A write transaction at raft index `index`; `now` only dates lock delays and expiries. One at a time."""
         assert not self._open, "a transaction is open"
         self._open = True
         return Txn(self, index, now)
@@ -425,7 +429,8 @@ class Store:
     def snapshot(self) -> Image:
         """All rows as they are now (a shallow copy per table)."""
         tables = self.tables.all()
-        return Image({table.name: dict(table.rows) for table in tables}, {table.name: table.keys() for table in tables})
+        rows = {table.name: dict(table.rows) for table in tables}
+        return Image(rows, {table.name: table.keys() for table in tables}, dict(self.expiries.rows))
 
     def frozen(self) -> Store:
         """The state as it is now, for a read in slices: later commits do not show in it."""
@@ -440,6 +445,7 @@ class Store:
         if self.on_replaced is not None and self.tables.index.rows:
             self.on_replaced()
         self.tables = fresh.tables
+        self.expiries = fresh.expiries
         self.lock_delays.clear()
         self.splits.clear()
         self.generation += 1
@@ -456,6 +462,7 @@ class Txn:
     __slots__ = (
         "_cleared",
         "_delays",
+        "_expiries",
         "_touched",
         "_undo",
         "index",
@@ -491,6 +498,8 @@ class Txn:
         """Deletions in bulk, each with the length that `_undo` had then."""
         self._delays: list[tuple[bytes, float]] = []
         """(key, seconds) of lock delays, at most `LOCK_DELAY_MAX_S` each. They begin only with the commit."""
+        self._expiries: dict[bytes, Expiry | None] = {}
+        """The timers that the commit starts or removes."""
 
     def __enter__(self) -> Txn:
         return self
@@ -548,8 +557,19 @@ class Txn:
         if delay > 0:
             self._delays.append((key, min(seconds(delay), LOCK_DELAY_MAX_S)))
 
+    def expire(self, key: bytes, after: Duration) -> None:
+        """Let `key` expire after this time, once this commits."""
+        self._expiries[key] = Expiry(after, after, self.index)
+
+    def cancel_expiry(self, key: bytes) -> None:
+        """Remove the timer of `key`, once this commits."""
+        if key in self.store.expiries.rows:
+            self._expiries[key] = None
+
     def commit(self) -> Changes:
         """Make it final and wake the watchers."""
+        if self._expiries:
+            self.store.expiries.update(self._expiries, self.now)
         for key, delay_s in self._delays:
             self.store.lock_delays.note(key, self.now + delay_s, self.now)
         self.store._closed()
@@ -585,6 +605,7 @@ class Txn:
             table.put_all(keys, rows)
         self._undo_to(0)
         self._touched, self._cleared, self._delays, self.splits = set(), [], [], ()
+        self._expiries = {}
 
     def _undo_to(self, length: int) -> None:
         while len(self._undo) > length:

@@ -9,6 +9,10 @@ from pyconsul_agent.record import Record, field
 
 OURS = "pyconsul"
 """The tag with our release. Earlier releases have "1" there, on servers that present a later version, or no tag."""
+ABILITIES = "pyconsul_can"
+"""The tag in which a server lists, with commas, what it can do that 0.3.0 cannot. Lists of members never show it."""
+KEY_EXPIRY = "expiry"
+SERVER_ABILITIES = (KEY_EXPIRY,)
 
 
 class MemberStatus(enum.IntEnum):

@@ -57,6 +57,7 @@ from pyconsul_agent.structs.intention_requests import (
     IntentionQueryRequest,
     IntentionRequest,
 )
+from pyconsul_agent.structs.key_expiry import IndexedKeyExpiries, KeyExpiryRequest
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.structs.notifications import NotificationTest, NotificationTestRequest
@@ -259,6 +260,9 @@ INTERNAL_SERVICE_DUMP = Method("Internal.ServiceDump", ServiceDumpRequest, Index
 INTERNAL_SERVICE_GATEWAYS = Method("Internal.ServiceGateways", ServiceSpecificRequest, IndexedCheckServiceNodes)
 INTERNAL_SERVICE_TOPOLOGY = Method("Internal.ServiceTopology", ServiceSpecificRequest, IndexedServiceTopology)
 KVS_APPLY = Method("KVS.Apply", KVSRequest, bool, write=True, metric="kvs.apply")
+KVS_APPLY_EXPIRING = Method("KVS.ApplyExpiring", KVSRequest, bool, write=True, metric="kvs.apply", is_ours=True)
+KVS_EXPIRIES = Method("KVS.Expiries", KeyExpiryRequest, IndexedKeyExpiries, is_ours=True)
+"""These two are ours."""
 KVS_GET = Method("KVS.Get", KeyRequest, IndexedDirEntries)
 KVS_LIST = Method("KVS.List", KeyRequest, IndexedDirEntries)
 KVS_LIST_KEYS = Method("KVS.ListKeys", KeyListRequest, IndexedKeyList)

@@ -252,6 +252,8 @@ class KVSRequest(WriteRequest):
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
     dir_ent: DirEntry = wire("DirEnt", default=DirEntry())
+    expire_after: Duration = wire("ExpireAfter", default=Duration(0), omit_zero=True, own=True)
+    """Only for `KVS.ApplyExpiring`. Consul and pyconsul 0.3.0 skip this field in the log."""
 
 
 class KeyListRequest(QueryOptions):

@@ -25,7 +25,7 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.structs.member import OURS, Member
+from pyconsul_agent.structs.member import ABILITIES, OURS, Member
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, plain, unpack
 
 T = TypeVar("T")
@@ -171,7 +171,7 @@ def member_row(member: Member) -> MemberRow:
         name=member.name,
         address=address,
         port=member.port,
-        tags={name: text for name, text in member.tags.items() if name != OURS},
+        tags={name: text for name, text in member.tags.items() if name not in (ABILITIES, OURS)},
         status=member.status.word,
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

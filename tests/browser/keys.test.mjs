@@ -34,6 +34,24 @@ browse("create a key, never over another, edit JSON, delete", async (page) => {
   await page.waitForURL("**/kv/trial/");
 });
 
+browse("a key expires, also after an edit, until its expiry is removed", async (page) => {
+  await ask("/v1/kv/trial/brief", "DELETE");
+  await open(page, "kv/trial/create");
+  await page.getByLabel("Name").fill("trial/brief");
+  await page.getByLabel("Expire after").fill("1h");
+  await page.getByRole("button", { name: "Store the key" }).click();
+  await page.getByText("Expires in 59 min").waitFor();
+  await page.getByLabel("Value of trial/brief").fill("edited");
+  await save(page);
+  await page.getByText("trial/brief is stored").last().waitFor();
+  await page.waitForFunction(() => document.querySelector(".form .primary")?.disabled);
+  assert.equal((await ask("/v1/kv-expiry/trial/brief"))[0].ExpireAfter, "1h0m0s");
+  await page.getByLabel("Expire after").fill("");
+  await save(page);
+  await page.getByText("Expires in").waitFor({ state: "detached" });
+  assert.deepEqual(await ask("/v1/kv-expiry/trial/brief"), []);
+});
+
 browse("somebody else's change is shown, not overwritten", async (page) => {
   await ask("/v1/kv/trial/both", "PUT", "first");
   await open(page, "kv/trial/both/edit");

@@ -254,6 +254,8 @@ def test_the_largest_body_without_a_token_is_refused_undecoded_on_every_route():
             if route.pattern == "/v1/txn":
                 body = b"[%b]" % objects[: 512 * 1024 - 3]
             line = f"{method} {route.pattern}" + "web" * route.pattern.endswith("/")
+            if route.pattern == "/v1/kv-expiry/":
+                line += "?expire-after=1h"
             assert (await walk.ask(line, body)).status == 403, line
             assert not await excess(partial(walk.ask, line, body), LARGE_STEPS_MAX), line
         assert walk.wrote == set()

@@ -16,7 +16,7 @@ from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.events import Event, Events
 from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
 from pyconsul_agent.api.kv import KV
-from pyconsul_agent.api.kv_calls import Entry
+from pyconsul_agent.api.kv_calls import Entry, Expiry
 from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
 from pyconsul_agent.api.operations import Awaited
 from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
@@ -50,8 +50,13 @@ class AwaitedKV(KV[Awaited]):
         ChangesGone."""
     async def forget(self, key: str, **options: Unpack[Options]) -> list[str]:
         """Erase the values of `key` from all journals; the names of the servers that have not confirmed it."""
-    async def put(self, key: str, value: str | bytes, *, cas: int | None=None, flags: int=0, **options: Unpack[Options]) -> bool:
-        """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not."""
+    async def put(self, key: str, value: str | bytes, *, cas: int | None=None, flags: int=0, expire_after: Duration | None=None, **options: Unpack[Options]) -> bool:
+        """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not.
+
+        With `expire_after`, the key is deleted after that time; without it, the key becomes permanent. If the agent or
+        a server cannot expire keys, nothing is written and APIError is raised."""
+    async def expiry(self, key: str, **options: Unpack[ReadOptions]) -> Expiry | None:
+        """Return when `key` expires, or None if it is permanent or does not exist."""
     async def acquire(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:
         """Set `key` and lock it for a session; False if another has it. `consul.lock` does all that a lock needs."""
     async def release(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:

@@ -10,10 +10,11 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.calls import Call
-from pyconsul_agent.api.kv_calls import delete_key, delete_tree, read_key, read_names, read_tree, write_key
+from pyconsul_agent.api.errors import NO_EXPIRY
+from pyconsul_agent.api.kv_calls import delete_key, delete_tree, expiring, read_key, read_names, read_tree, write_key
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import FORMAT, Command, Context
-from pyconsul_agent.cli.failures import at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.tables import tab_stops
@@ -162,10 +163,22 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     if key.startswith("/"):
         return context.complain(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
     write = call(write_key, key, data, context.number("flags"), {}, **condition)
-    if not context.api().perform("Error! Failed writing data", write) and texts[1]:
+    if not _perform_write(context, write) and texts[1]:
         return context.complain(texts[1])
     context.say(texts[0])
     return 0
+
+
+def _perform_write(context: Context, write: Call[bool]) -> bool:
+    """Send a write, with the expiry of the flags, and return whether it was done. Raises Failure."""
+    after = context.text("expire-after") if "expire-after" in context.given else None
+    try:
+        return context.api().body(expiring(write, after)).strip() == b"true"
+    except ValueError as error:
+        raise Failure(f"Error! Invalid -expire-after: {error}") from None
+    except APIError as error:
+        reason = NO_EXPIRY if after and error.status == 404 else error
+        raise Failure(f"Error! Failed writing data: {reason}") from None
 
 
 def data_of(context: Context, text: str) -> bytes:
@@ -274,6 +287,9 @@ PUT = Command(
         Flag("acquire", "bool", "Take the lock of the key for -session."),
         Flag("base64", "bool", "DATA is base64."),
         Flag("cas", "bool", "Write only if the key's index is still -modify-index; 0: only if there is none."),
+        Flag(
+            "expire-after", "duration", "Delete the key after this time, such as 30s. Without it, the key is permanent."
+        ),
         Flag("flags", "uint", "A number kept with the key.", 0),
         Flag("modify-index", "uint", "The index for -cas.", 0),
         Flag("release", "bool", "Give the lock of the key back for -session."),

@@ -9,7 +9,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.member import OURS, Member, release_of
+from pyconsul_agent.structs.member import ABILITIES, OURS, Member, release_of
 from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.wire.go import gojson
@@ -36,11 +36,12 @@ class AgentMember(GoStruct):
 def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
     """A member of a pool as it is shown: with the tag of our release only if that is asked for."""
     tags = member.tags
+    hidden = (ABILITIES,) if with_release and release_of(member) else (ABILITIES, OURS)
     return AgentMember(
         name=member.name,
         addr=member.address,
         port=member.port,
-        tags=tags if with_release and release_of(member) else {key: tags[key] for key in tags if key != OURS},
+        tags={key: tags[key] for key in tags if key not in hidden},
         status=int(member.status),
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

@@ -9,7 +9,7 @@ from typing import TypeVar
 from urllib.parse import unquote_to_bytes
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import UnknownMethod
+from pyconsul_agent.errors import RPCError, UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import parsed
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
@@ -25,15 +25,35 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Re
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.interfaces.http.session import UUID
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import Duration, converted
+from pyconsul_agent.structs.key_expiry import (
+    EXPIRE_AFTER_MAX,
+    EXPIRE_AFTER_MIN,
+    OUT_OF_RANGE,
+    UNSUPPORTED,
+    KeyExpiry,
+    KeyExpiryRequest,
+)
 from pyconsul_agent.structs.key_pages import PAGE_MAX, KeyPage, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET, KVS_LIST, KVS_LIST_KEYS, KVS_PAGE
+from pyconsul_agent.structs.methods import (
+    KVS_APPLY,
+    KVS_APPLY_EXPIRING,
+    KVS_EXPIRIES,
+    KVS_GET,
+    KVS_LIST,
+    KVS_LIST_KEYS,
+    KVS_PAGE,
+)
 from pyconsul_agent.structs.requests import KeyListRequest, KeyRequest, KVSRequest
-from pyconsul_agent.wire.go.gotypes import parse_uint, quote
+from pyconsul_agent.wire.go.gojson import Ordered
+from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, parse_uint, quote
 
 PREFIX = "/v1/kv/"
+EXPIRY_PREFIX = "/v1/kv-expiry/"
+"""Agents that would ignore `expire-after` do not have this route, so a write through it is never silently permanent."""
 RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
+OLD_LEADER = f"{UNSUPPORTED}: the leader runs Consul or an older pyconsul"
 RowT = TypeVar("RowT")
 
 
@@ -57,8 +77,35 @@ class KV:
                 body_bytes_max=self._value_bytes_max,
                 keeps_slashes=False,
                 decodes_body=False,
-            )
+            ),
+            Route(
+                EXPIRY_PREFIX,
+                (("GET", self.expiries), ("PUT", self.put_expiring)),
+                by_servers("key:read, key:write"),
+                body_bytes_max=self._value_bytes_max,
+                keeps_slashes=False,
+                decodes_body=False,
+            ),
         ]
+
+    async def expiries(self, request: Request) -> Response:
+        """When a key expires, or the keys under a prefix (`recurse`). Permanent keys are not listed."""
+        fields = read_fields(request, self._defaults)
+        refuse_namespaces(request)
+        asked = KeyExpiryRequest(key=_key(request, self._defaults), recurse="recurse" in request.query, **fields)
+        try:
+            reply = await read(self._caller, KVS_EXPIRIES, asked, error_headers=False)
+        except UnknownMethod:
+            raise HTTPError(501, OLD_LEADER) from None
+        # It has no X-Consul-Index, because a renewal changes the response but no index.
+        rows = [_expiry_json(each) for each in reply.expiries or ()]
+        return json_response(rows, request, pretty=self._defaults.pretty)
+
+    async def put_expiring(self, request: Request) -> Response:
+        """As `PUT /v1/kv/`, but `expire-after` is required."""
+        if "expire-after" not in request.query:
+            raise HTTPError(400, "Missing expire-after")
+        return await self.put(request)
 
     async def get(self, request: Request) -> Response:
         """One key, all under a prefix (`recurse`), or names only (`keys`)."""
@@ -132,7 +179,27 @@ class KV:
         # The original's buffer stays nil if there is nothing to read.
         value = request.body or None
         entry = DirEntry(key=key, flags=flags, value=value, session=session, modify_index=index)
+        if query.pairs and "expire-after" in query:
+            return await self._apply_expiring(request, operation, entry)
         return await self._apply(request, operation, entry)
+
+    async def _apply_expiring(self, request: Request, operation: str, entry: DirEntry) -> Response:
+        asked = KVSRequest(
+            datacenter=datacenter_of(request, self._defaults),
+            op=operation,
+            dir_ent=entry,
+            expire_after=_expire_after(request),
+            token=token_of(request, self._defaults),
+        )
+        try:
+            changed = await self._caller.call(KVS_APPLY_EXPIRING, asked)
+        except UnknownMethod:
+            raise HTTPError(501, OLD_LEADER) from None
+        except RPCError as error:
+            if UNSUPPORTED not in str(error):
+                raise
+            raise HTTPError(501, UNSUPPORTED + str(error).partition(UNSUPPORTED)[2]) from None
+        return json_response(changed or operation == "set", request, pretty=self._defaults.pretty)
 
     async def delete(self, request: Request) -> Response:
         """Delete a key, a whole prefix (`recurse`), or a key at an index (`cas`)."""
@@ -164,6 +231,29 @@ class KV:
         return json_response(answer, request, pretty=self._defaults.pretty)
 
 
+def _expire_after(request: Request) -> Duration:
+    """Return the parameter `expire-after`. Raises HTTPError."""
+    if len(request.query.all("expire-after")) > 1:
+        raise HTTPError(400, "expire-after is given more than once")
+    text = request.query.get("expire-after")
+    try:
+        after = Duration(parse_duration(text))
+    except ValueError:
+        raise HTTPError(400, f"expire-after must be a duration such as 30s or 12h, not {quote(text)}") from None
+    if not EXPIRE_AFTER_MIN <= after <= EXPIRE_AFTER_MAX:
+        raise HTTPError(400, f"{OUT_OF_RANGE}, not {quote(text)}")
+    return after
+
+
+def _expiry_json(expiry: KeyExpiry) -> Ordered:
+    return Ordered(
+        Key=expiry.key.decode("utf-8", "surrogateescape"),
+        ExpireAfter=format_duration(expiry.expire_after),
+        Remaining=format_duration(round(expiry.remaining, -6)),
+        ExpiresAt=expiry.expires_at,
+    )
+
+
 def _separator(request: Request) -> bytes:
     return (request.query.get("separator") or request.query.get("seperator")).encode("utf-8", "surrogateescape")
 
@@ -173,7 +263,8 @@ def _shown(entry: DirEntry) -> DirEntry:
 
 
 def _key(request: Request, defaults: Defaults) -> bytes:
-    key = request.path[len(PREFIX) :].encode("utf-8", "surrogateescape")
+    prefix = PREFIX if request.path.startswith(PREFIX) else EXPIRY_PREFIX
+    key = request.path[len(prefix) :].encode("utf-8", "surrogateescape")
     if defaults.validates_keys:
         validate_key(key)
     return key

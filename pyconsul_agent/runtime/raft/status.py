@@ -92,6 +92,10 @@ class RaftStatus:
         """Highest index of log or snapshot."""
         return self._raft.last_index
 
+    def unapplied(self, bytes_max: int) -> list[LogEntry] | None:
+        """Return the entries that are not applied yet, or None if a snapshot replaces them or they are too large."""
+        return self._raft.entries_after(self.applied_index, bytes_max)
+
     @property
     def durable_index(self) -> int:
         """Highest index of the log that is on disk."""

@@ -73,6 +73,12 @@ class KeyValues:
 
     async def apply(self, request: KVSRequest) -> bool:
         """One write; the reply is whether a conditional one was done, False for the others."""
+        if request.expire_after:
+            raise RPCError("a key that expires is written with KVS.ApplyExpiring")
+        return await self.write(request)
+
+    async def write(self, request: KVSRequest) -> bool:
+        """Validate and commit a write, as `apply` does, which may have an expiry."""
         check_entry(request.op, request.dir_ent)
         if request.op == "lock" and await self._refuses(request.dir_ent):
             return False  # without an entry of its own in the log

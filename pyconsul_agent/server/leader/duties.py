@@ -17,6 +17,7 @@ from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
 from pyconsul_agent.server.leader.entries import establish_entries
 from pyconsul_agent.server.leader.features import Features
 from pyconsul_agent.server.leader.intentions import IntentionMigration, establish_intentions
+from pyconsul_agent.server.leader.key_expiry import KeyReaper
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
@@ -77,6 +78,7 @@ def make_leader_loop(
         store, raft, config, log,
         servers=lambda: core.datacenters.servers_in(config.datacenter), configuration=lambda: raft.configuration()[0],
     )  # fmt: skip
+    reaper = KeyReaper(store, raft, now)
     return LeaderLoop(
         raft,
         Reconciler(
@@ -100,6 +102,8 @@ def make_leader_loop(
         duties=(
             ("autopilot", autopilot.run),
             ("session timers", SessionExpiry(store, raft, timers, now, log, meter).run),
+            ("key expiry", reaper.delete_expired),
+            ("key ages", reaper.record_time),
             ("tombstones", TombstoneReaper(store, raft, now, log, meter).run),
             ("coordinates", methods.coordinates.run),
             *access.duties,

@@ -13,6 +13,7 @@ import { bytes, number } from "../model/words.js";
 import { copy } from "../parts/copy.js";
 import { confirmed } from "../parts/dialog.js";
 import { diffView } from "../parts/diff.js";
+import { expiryField, expiryView, watchExpiry, writeUrl } from "../parts/expiry.js";
 import { icon } from "../parts/icon.js";
 import { notice } from "../parts/notice.js";
 import { endSession } from "../parts/sessions.js";
@@ -23,7 +24,8 @@ import { UNLESS_KEPT, watchVersions } from "./versions.js";
 /**
  * @typedef {import("../model/types.js").Entry} Entry
  * @typedef {import("../model/types.js").Session} Session
- * @typedef {{ text: string, index: number }} Draft `index` of the value that it began with
+ * @typedef {{ text: string, index: number, expireAfter?: string }} Draft `index` of the value that it began with;
+ *   `expireAfter` only if it was edited
  */
 
 /** Unsaved text by key. @type {Map<string, Draft>} */
@@ -44,6 +46,7 @@ export function entryPanel(page, key) {
   const own = new Page(page.route, page.redraw);
   const source = own.watch(keyUrl(key));
   const versions = watchVersions(own, key, source);
+  const expiry = watchExpiry(own, key);
   /** @type {{ id: string, holder: import("../core/live.js").Live } | null} */
   let lock = null;
   const holderOf = (/** @type {string} */ id) => {
@@ -67,7 +70,8 @@ export function entryPanel(page, key) {
             return [
               h("h2", null, key.slice(key.lastIndexOf("/") + 1)),
               entry.Session && lockView(holderOf(entry.Session), entry.Session),
-              valueView(entry, page, versions.isKept()),
+              expiryView(expiry.data?.[0]),
+              valueView(entry, page, versions.isKept(), expiry.data?.[0]?.ExpireAfter ?? ""),
             ];
           }),
       source.data !== undefined && versions.view(),
@@ -94,8 +98,13 @@ function lockView(session, id) {
   );
 }
 
-/** @param {Entry} entry @param {import("../core/page.js").Page} page @param {boolean} isKept by the journal */
-function valueView(entry, page, isKept) {
+/**
+ * @param {Entry} entry
+ * @param {import("../core/page.js").Page} page
+ * @param {boolean} isKept by the journal
+ * @param {string} storedExpiry the key's `ExpireAfter`; empty if it is permanent
+ */
+function valueView(entry, page, isKept, storedExpiry) {
   const value = valueOf(entry);
   const mayWrite = may("key", entry.Key);
   const facts = h(
@@ -133,9 +142,9 @@ function valueView(entry, page, isKept) {
   const text = draft?.text ?? value.text;
   const problem = problemOf(entry, text);
   const isConflict = draft !== undefined && draft.index !== entry.ModifyIndex;
-  const write = (/** @type {string} */ changed) => {
-    if (changed === value.text) drafts.delete(entry.Key);
-    else drafts.set(entry.Key, { text: changed, index: draft?.index ?? entry.ModifyIndex });
+  const write = (/** @type {string} */ changed, expireAfter = draft?.expireAfter) => {
+    if (changed === value.text && (expireAfter ?? storedExpiry) === storedExpiry) drafts.delete(entry.Key);
+    else drafts.set(entry.Key, { text: changed, index: draft?.index ?? entry.ModifyIndex, expireAfter });
     page.redraw();
   };
   return h(
@@ -143,7 +152,7 @@ function valueView(entry, page, isKept) {
     {
       class: "form",
       key: "text",
-      onsubmit: (/** @type {Event} */ event) => (event.preventDefault(), void save(entry, page)),
+      onsubmit: (/** @type {Event} */ event) => (event.preventDefault(), void save(entry, page, storedExpiry)),
       onkeydown: saveByKey,
     },
     isConflict && conflictView(entry, value.text, page),
@@ -166,6 +175,7 @@ function valueView(entry, page, isKept) {
       { id: "problem", class: problem ? "problem" : "soft", role: "status" },
       problem || (isJson(entry.Key, text) ? "Valid JSON" : ""),
     ),
+    mayWrite && expiryField(draft?.expireAfter ?? storedExpiry, (changed) => write(text, changed)),
     h(
       "div",
       { class: "actions" },
@@ -173,7 +183,7 @@ function valueView(entry, page, isKept) {
       draft &&
         h(
           "button",
-          { type: "button", key: "discard", onclick: () => write(/** @type {string} */ (value.text)) },
+          { type: "button", key: "discard", onclick: () => write(/** @type {string} */ (value.text), storedExpiry) },
           "Discard my changes",
         ),
       mayWrite &&
@@ -209,7 +219,7 @@ function conflictView(entry, theirs, page) {
         {
           type: "button",
           onclick: settle(() =>
-            drafts.set(entry.Key, { text: drafts.get(entry.Key)?.text ?? "", index: entry.ModifyIndex }),
+            drafts.set(entry.Key, { text: "", ...drafts.get(entry.Key), index: entry.ModifyIndex }),
           ),
         },
         "Go on with mine",
@@ -237,20 +247,31 @@ function saveByKey(event) {
   event.currentTarget.requestSubmit();
 }
 
-/** Shows what will change, and asks. @param {Entry} entry @param {import("../core/page.js").Page} page */
-async function save(entry, page) {
+/**
+ * Shows what will change, and asks.
+ * @param {Entry} entry
+ * @param {import("../core/page.js").Page} page
+ * @param {string} storedExpiry
+ */
+async function save(entry, page, storedExpiry) {
   const draft = drafts.get(entry.Key);
   if (!draft || draft.index !== entry.ModifyIndex) return;
   const problem = problemOf(entry, draft.text);
+  const expireAfter = (draft.expireAfter ?? storedExpiry).trim();
   const isSure = await confirmed({
     title: `Store this change of ${entry.Key}?`,
-    text: [problem && h("p", { class: "problem" }, problem), diffView(valueOf(entry).text ?? "", draft.text)],
+    text: [
+      problem && h("p", { class: "problem" }, problem),
+      expireAfter && h("p", null, `The key will expire after ${expireAfter}, counted from now.`),
+      !expireAfter && storedExpiry && h("p", null, "The key will become permanent."),
+      draft.text !== valueOf(entry).text && diffView(valueOf(entry).text ?? "", draft.text),
+    ],
     action: problem ? "Store invalid JSON" : "Store the change",
     isReview: !problem,
   });
   if (!isSure) return;
   try {
-    const isStored = await put(`${keyUrl(entry.Key)}?cas=${draft.index}&flags=${entry.Flags}`, draft.text);
+    const isStored = await put(writeUrl(entry.Key, `cas=${draft.index}&flags=${entry.Flags}`, expireAfter), draft.text);
     if (isStored) {
       drafts.delete(entry.Key);
       notice(`${entry.Key} is stored`);

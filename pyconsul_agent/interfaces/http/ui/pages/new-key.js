@@ -1,10 +1,11 @@
 /** A new key. It is stored only if there is none of that name, so nothing is overwritten by a slip. */
 
-import { keyUrl, put } from "../core/api.js";
+import { put } from "../core/api.js";
 import { go, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
 import { isJson, jsonProblem } from "../model/value.js";
 import { confirmed } from "../parts/dialog.js";
+import { expiryField, writeUrl } from "../parts/expiry.js";
 import { notice } from "../parts/notice.js";
 import { Refusal } from "../core/api.js";
 import { crumbs } from "./crumbs.js";
@@ -15,7 +16,7 @@ import { crumbs } from "./crumbs.js";
  * @returns {import("./keys.js").Panel}
  */
 export function newKeyPanel(page, folder) {
-  const state = { key: folder, text: "", problem: "" };
+  const state = { key: folder, text: "", expireAfter: "", problem: "" };
   const create = async (/** @type {Event} */ event) => {
     event.preventDefault();
     const key = state.key.replace(/^\/+/, "");
@@ -27,7 +28,7 @@ export function newKeyPanel(page, folder) {
     };
     if (problem && !(await confirmed(question))) return;
     try {
-      if (await put(`${keyUrl(key)}?cas=0`, state.text)) {
+      if (await put(writeUrl(key, "cas=0", state.expireAfter), state.text)) {
         notice(`${key} is stored`);
         return go(key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
       }
@@ -72,6 +73,7 @@ export function newKeyPanel(page, folder) {
               oninput: (/** @type {any} */ event) => ((state.text = event.target.value), page.redraw()),
             }),
           ),
+          expiryField("", (text) => Object.assign(state, { expireAfter: text, problem: "" })),
           hint && h("p", { class: "soft", role: "status" }, hint),
           state.problem && h("p", { class: "problem", role: "alert" }, state.problem),
           h(

@@ -1,0 +1,82 @@
+"""KVS.ApplyExpiring and KVS.Expiries: writes of keys that expire, and reads of their timers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.protocols import Endpoint
+from pyconsul_agent.state import kv
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import duration, instant
+from pyconsul_agent.structs.key_expiry import (
+    EXPIRE_AFTER_MAX,
+    EXPIRE_AFTER_MIN,
+    OUT_OF_RANGE,
+    UNSUPPORTED,
+    IndexedKeyExpiries,
+    KeyExpiry,
+    KeyExpiryRequest,
+)
+from pyconsul_agent.structs.methods import KVS_APPLY_EXPIRING, KVS_EXPIRIES
+from pyconsul_agent.structs.requests import KVSRequest
+from pyconsul_agent.structs.slices import LARGE, in_slices
+
+
+class ExpiringKeys:
+    """`write` commits a KV command. `unable` returns the names of the servers that would not expire keys."""
+
+    def __init__(
+        self,
+        store: Store,
+        blocking: Blocking,
+        clock: Clock,
+        write: Callable[[KVSRequest], Awaitable[bool]],
+        unable: Callable[[], Sequence[str]],
+        *,
+        lists: bool,
+    ) -> None:
+        self._store = store
+        self._blocking = blocking
+        self._clock = clock
+        self._write = write
+        self._unable = unable
+        self._lists = lists
+        """Whether listing keys requires `key:list` (`acl.enable_key_list_policy`)."""
+
+    def endpoints(self) -> list[Endpoint]:
+        """Return the methods of this service."""
+        return [Endpoint(KVS_APPLY_EXPIRING, self.apply), Endpoint(KVS_EXPIRIES, self.expiries, judges=True)]
+
+    async def apply(self, request: KVSRequest) -> bool:
+        """Write a key that expires. Earlier servers do not know this method, so they cannot ignore the duration."""
+        if not EXPIRE_AFTER_MIN <= request.expire_after <= EXPIRE_AFTER_MAX:
+            raise RPCError(OUT_OF_RANGE)
+        if names := self._unable():
+            raise RPCError(f"{UNSUPPORTED}: these servers run Consul or an older pyconsul: {', '.join(names)}")
+        return await self._write(request)
+
+    async def expiries(self, request: KeyExpiryRequest, *, who: ResolvedToken) -> IndexedKeyExpiries:
+        """Return the timers of the selected keys that the caller may read."""
+        timers, rights = self._store.expiries, who.authorizer
+        may_see = rights.key_list if request.recurse and self._lists else rights.key_read
+
+        def describe(keys: Sequence[bytes]) -> list[KeyExpiry]:
+            now, wall_ns, found = self._clock.monotonic(), self._clock.wall_ns(), []
+            for key in keys:
+                if key in timers.rows and may_see(key):
+                    remaining = duration(timers.remaining_s(key, now))
+                    at = instant(wall_ns + remaining)
+                    found.append(
+                        KeyExpiry(key=key, expire_after=timers.rows[key].after, remaining=remaining, expires_at=at)
+                    )
+            return found
+
+        keys = sorted(key for key in timers.rows if key.startswith(request.key)) if request.recurse else [request.key]
+        found = await paced(in_slices(keys, describe, LARGE))
+        index = self._store.index(kv.KVS, kv.TOMBSTONES)
+        return self._blocking.finish(IndexedKeyExpiries(index=index, expiries=tuple(found) or None))

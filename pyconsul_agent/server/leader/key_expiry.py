@@ -1,0 +1,135 @@
+"""The leader's duties for keys that expire: it deletes them, and records how much time has passed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.runtime.raft.proposals import current_actor
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import duration
+from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
+from pyconsul_agent.structs.key_expiry import KEYS_AGED
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
+from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
+from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
+from pyconsul_agent.wire.msgpack import decode, encode
+from pyconsul_agent.wire.raft import decode_chunk_info, one_piece
+
+IDLE_POLL_S = 1.0
+POLL_S = 0.2
+GRACE_S = 0.1
+"""A timer starts just before the writer receives its response. This keeps the key for the full time from then on."""
+AGE_INTERVAL_S = 300.0
+"""A restart or a restore delays an expiry by the downtime, plus at most twice this time."""
+BATCH_KEYS_MAX = 256
+BATCH_BYTES_MAX = 256 * 1024
+UNAPPLIED_BYTES_MAX = 8 * 1024 * 1024
+"""While more than this waits in the log, no key is deleted."""
+
+
+class LeaderLog(Proposer, Protocol):
+    """What the duties need from raft."""
+
+    @property
+    def applied_index(self) -> int: ...
+
+    @property
+    def settled(self) -> bool: ...
+
+    def unapplied(self, bytes_max: int) -> Sequence[LogEntry] | None: ...
+
+    def propose(self, data: bytes, ended: Callable[[object, float], None], extensions: bytes | None = None) -> bool: ...
+
+
+class KeyReaper:
+    """Deletes expired keys with ordinary transactions, which every server applies in the same way."""
+
+    def __init__(self, store: Store, raft: LeaderLog, now: Callable[[], float]) -> None:
+        self._store = store
+        self._raft = raft
+        self._now = now
+
+    async def delete_expired(self) -> None:
+        """Run until cancelled."""
+        while True:
+            if not await self._delete_batch():
+                await sleep(POLL_S if self._store.expiries.rows else IDLE_POLL_S)
+
+    async def record_time(self) -> None:
+        """Write to the log how much time has passed, so that long timers continue after a restart."""
+        store = self._store
+        while True:
+            through, generation, began = self._raft.applied_index, store.generation, self._now()
+            await sleep(AGE_INTERVAL_S)
+            if store.generation != generation or self._raft.unapplied(UNAPPLIED_BYTES_MAX) is None:
+                continue  # a restore has replaced the keys for which the time was measured, or is about to
+            if any(expiry.index <= through for expiry in store.expiries.rows.values()):
+                entry = SystemMetadataEntry(value=str(duration(self._now() - began)), modify_index=through)
+                request = SystemMetadataRequest(op=KEYS_AGED, entry=entry)
+                await propose(self._raft, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
+
+    async def _delete_batch(self) -> bool:
+        """Delete some expired keys, and return whether that succeeded.
+
+        Comparing the index is not enough: a write with an unchanged value renews a key or makes it permanent, but
+        keeps its index. Such a write may be in the log and not applied yet. So keys with an unapplied write are left
+        out, and the deletion is appended in the same turn of the loop, before any other write can be.
+        """
+        due = self._store.expiries.due(self._now() - GRACE_S, BATCH_KEYS_MAX)
+        if not due or not self._raft.settled:
+            return False
+        unapplied = self._raft.unapplied(UNAPPLIED_BYTES_MAX)
+        written = None if unapplied is None else _written_keys(unapplied)
+        if written is None:
+            return False
+        ops = self._deletions(key for key in due if key not in written)
+        if not ops:
+            return False
+        outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+
+        def ended(result: object, seconds: float) -> None:
+            if not outcome.done():
+                outcome.set_result(result)
+
+        command = bytes((CommandType.TXN,)) + encode(TxnRequest(ops=ops))
+        if not self._raft.propose(command, ended, one_piece(current_actor())):
+            return False
+        # After a failure, such as a lost leadership, the timers are still due and the next round tries again.
+        return not isinstance(await outcome, Exception)
+
+    def _deletions(self, keys: Iterable[bytes]) -> tuple[TxnOp, ...]:
+        ops, size = [], 0
+        for key in keys:
+            entry = DirEntry(key=key, modify_index=self._store.tables.kvs.rows[key].modify_index)
+            ops.append(TxnOp(kv=TxnKVOp(verb="delete-cas", dir_ent=entry)))
+            size += len(key)
+            if size >= BATCH_BYTES_MAX:
+                break
+        return tuple(ops)
+
+
+def _written_keys(entries: Sequence[LogEntry]) -> set[bytes] | None:
+    """Return the keys that these entries may write, or None if an entry cannot be read on its own."""
+    keys: set[bytes] = set()
+    try:
+        for entry in entries:
+            if entry.type != EntryType.COMMAND or not entry.data:
+                continue
+            if entry.extensions and decode_chunk_info(entry.extensions).num_chunks > 1:
+                return None
+            if entry.data[0] == CommandType.KVS:
+                keys.add(decode(KVSRequest, entry.data[1:]).dir_ent.key)
+            elif entry.data[0] == CommandType.TXN:
+                ops = decode(TxnRequest, entry.data[1:]).ops or ()
+                keys.update(op.kv.dir_ent.key for op in ops if op.kv and not op.kv.verb.startswith(("get", "check")))
+    except DecodeError:
+        return None
+    return keys

@@ -1,0 +1,42 @@
+"""`kv put -expire-after` and the Python client never write a permanent key instead."""
+
+from datetime import timedelta
+
+import pytest
+
+from pyconsul_agent import APIError, sync
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.golden_support import server
+from tests.unit.cli.later_support import consul
+
+
+def agent_without_expiry(method, target, *_):
+    return (200, True) if target.startswith("/v1/kv/") else (404, None)
+
+
+def test_the_command_and_the_client_set_an_expiry():
+    with sync.Agent() as agent:
+        assert consul(str(agent.http), "kv", "put", "-expire-after=1h", "a/b", "v")[0] == 0
+        assert agent.client.kv.expiry("a/b").expire_after == timedelta(hours=1)
+        assert agent.client.kv.put("c", "v", cas=0, expire_after=90)
+        assert not agent.client.kv.put("c", "v", cas=0, expire_after=5)
+        assert agent.client.kv.expiry("c").expire_after == timedelta(seconds=90)
+        for text in ("0s", "-5s"):
+            assert consul(str(agent.http), "kv", "put", f"-expire-after={text}", "d", "v")[0] == 1
+        with pytest.raises(APIError, match="between 1s"):
+            agent.client.kv.put("d", "v", expire_after=0)
+        assert agent.client.kv.get("d") is None
+
+
+def test_the_command_fails_at_an_agent_that_would_ignore_the_expiry():
+    code, _, err, _ = ask(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
+    assert code == 1 and "keys cannot expire through this agent" in err
+
+
+def test_the_client_fails_at_an_agent_that_would_ignore_the_expiry():
+    with (
+        server(agent_without_expiry) as address,
+        sync.Consul(address) as client,
+        pytest.raises(APIError, match="keys cannot expire through this agent"),
+    ):
+        client.kv.put("a", "v", expire_after="30s")
