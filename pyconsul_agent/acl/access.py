@@ -21,7 +21,7 @@ from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import missing
-from pyconsul_agent.acl.rules import NAMED
+from pyconsul_agent.acl.rules import NAMED, READ
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import Record, replace
 
@@ -141,6 +141,8 @@ def answer(authorizer: Authorizer, resource: str, access: str, segment: str) -> 
     """The bare decision, as `/v1/internal/acl/authorize` asks for it. Raises RPCError for what is no question."""
     if resource not in ALLOWED_RESOURCES:
         raise RPCError(f'Invalid ACL resource requested: "{resource}"')
+    if access == "read-prefix" and resource in ("key", "service", "intention"):
+        return _reads_all(authorizer, resource, segment)  # compat: Consul refuses this question
     levels = ("read", "list", "write", "write-prefix") if resource == "key" else ("read", "write")
     if access not in levels:
         raise RPCError(f"Invalid access level for {resource} resource: {access}")
@@ -148,3 +150,11 @@ def answer(authorizer: Authorizer, resource: str, access: str, segment: str) -> 
     if resource not in _WITH_NAME:
         return bool(question())
     return bool(question(segment.encode("utf-8", "surrogateescape") if resource == "key" else segment))
+
+
+def _reads_all(authorizer: Authorizer, resource: str, prefix: str) -> bool:
+    """Return whether every name with this prefix may be read, whether it exists or not."""
+    if resource == "key":
+        return authorizer.keys.lowest_below(prefix.encode("utf-8", "surrogateescape")) >= READ
+    rules = authorizer.services if resource == "service" else authorizer.intentions
+    return rules.lowest_below(prefix) >= READ

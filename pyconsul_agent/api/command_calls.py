@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from pyconsul_agent.api.calls import Call, Query, escaped, reading, writing
 from pyconsul_agent.api.rows import Document, document, documents
 
@@ -36,19 +38,25 @@ def new_intention() -> Call[Document]:
     return writing("POST", "/v1/connect/intentions", document, {})
 
 
-def may_write(keys: list[str]) -> Call[list[Document]]:
-    """For each key, whether the token may write it."""
-    return _key_rights(keys, "write")
+def authorize(questions: Sequence[tuple[str, str, str]]) -> Call[list[Document]]:
+    """For each resource, name and access, whether the token has it."""
+    body = [{"Resource": resource, "Segment": name, "Access": access} for resource, name, access in questions]
+    return writing("POST", "/v1/internal/acl/authorize", documents, {}, body)
 
 
-def may_read(keys: list[str]) -> Call[list[Document]]:
-    """For each key, whether the token may read it."""
-    return _key_rights(keys, "read")
+def key_expiries() -> Call[list[Document]]:
+    """All keys that expire."""
+    return reading("/v1/kv-expiry/", documents, {}, {"recurse": True})
 
 
-def _key_rights(keys: list[str], access: str) -> Call[list[Document]]:
-    questions = [{"Resource": "key", "Segment": key, "Access": access} for key in keys]
-    return writing("POST", "/v1/internal/acl/authorize", documents, {}, questions)
+def key_transaction(operations: Sequence[Document]) -> Call[Document]:
+    """A transaction of these operations on keys."""
+    return writing("PUT", "/v1/txn", document, {}, [{"KV": operation} for operation in operations])
+
+
+def acl_object(method: str, kind: str, id: str, body: Document | None = None) -> Call[Document]:
+    """GET, PUT or DELETE of a "policy" or "role" as a document. A PUT without `id` creates one."""
+    return writing(method, f"/v1/acl/{kind}/{id}".removesuffix("/"), document, {}, body)
 
 
 def login_code() -> Call[Document]:

@@ -35,6 +35,8 @@ class Reply:
     body: bytes
     is_filtered: bool | None = field(default=False, compare=False, repr=False)
     """Whether ACLs have hidden rows. None if they may have: Consul tells only from 1.11 on, and only with a token."""
+    default_policy: str = field(default="", compare=False, repr=False)
+    """The agent's default ACL policy, if the response names it."""
 
     def json(self) -> Any:
         """The body decoded. Raises APIError when it is no JSON."""
@@ -71,8 +73,9 @@ def index_of(header: str | None) -> int:
 def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> Reply:
     """An answer, of which `header` gives the headers by name."""
     is_filtered = header("X-Consul-Results-Filtered-By-ACLs") == "true"
-    may_be_filtered = header("X-Consul-Default-ACL-Policy") == "deny"
-    return Reply(status, index_of(header("X-Consul-Index")), body, is_filtered or (None if may_be_filtered else False))
+    policy = header("X-Consul-Default-ACL-Policy") or ""
+    hides = is_filtered or (None if policy == "deny" else False)
+    return Reply(status, index_of(header("X-Consul-Index")), body, hides, policy)
 
 
 def sendable(target: str, body: bytes) -> str:

@@ -29,7 +29,7 @@ LISTS = {
 ENTRY_BYTES_MAX = 16 * 1024 * 1024
 
 
-class _BadEntry(Exception):
+class BadEntry(Exception):
     """The input is no entry."""
 
 
@@ -43,7 +43,7 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
     with opening("Failed to load data: Failed to read file: "), failing("Failed to load data", DecodeError):
         text = _text(context, arguments[0])
     doubts: list[str] = []
-    with failing("Failed to decode config entry input", _BadEntry):
+    with failing("Failed to decode config entry input", BadEntry):
         entry = entry_of(text, doubts)
     for doubt in doubts:
         context.complain(doubt)
@@ -63,21 +63,21 @@ def _text(context: Context, name: str) -> str:
 
 
 def entry_of(text: str, doubts: list[str]) -> dict[str, Any]:
-    """An entry in HCL or JSON as the HTTP API takes it. Raises _BadEntry with Consul's words."""
+    """An entry in HCL or JSON as the HTTP API takes it. Raises BadEntry with Consul's words."""
     language = language_of(text, "hcl")
     try:
         raw = read(text, language, doubts)
     except DecodeError as error:
-        raise _BadEntry(str(error)) from None
+        raise BadEntry(str(error)) from None
     if language == "hcl":
         raw = _single(raw)
     kind = raw.get("Kind", raw.get("kind"))
     if kind is None:
-        raise _BadEntry("Payload does not contain a kind/Kind key at the top level")
+        raise BadEntry("Payload does not contain a kind/Kind key at the top level")
     if not isinstance(kind, str):
-        raise _BadEntry("Kind value in payload is not a string")
+        raise BadEntry("Kind value in payload is not a string")
     if kind not in KINDS:
-        raise _BadEntry(f"invalid config entry kind: {kind}")
+        raise BadEntry(f"invalid config entry kind: {kind}")
     named = [value for key, value in raw.items() if key.lower() == "name" and value is not None]
     name = named[0] if named else "mesh" if kind == "mesh" else ""
     rest = {key: value for key, value in raw.items() if key.lower() not in ("kind", "name")}

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import NO_EXPIRY
 from pyconsul_agent.api.kv_calls import delete_key, delete_tree, expiring, read_key, read_names, read_tree, write_key
@@ -17,6 +16,7 @@ from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
+from pyconsul_agent.cli.rights import allowed, reads_prefix
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
@@ -71,26 +71,29 @@ def _rows(reply: Reply) -> Sequence[Any]:
     return [] if reply.status == 404 else decoded(expect_ok(reply).body) or []
 
 
-def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply) -> None:
+def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, *, always_ask: bool = False) -> None:
     """compat: Consul prints a tree that ACLs have thinned out as if it were whole."""
     if reply.is_filtered:
         context.complain("Warning: the result is incomplete: ACLs hide some keys from the token")
     # Where the default allows and no token is given, ACLs are mostly off, and the question would only fail.
-    elif (reply.is_filtered is None or api.connection.token) and (doubt := _doubt(api, prefix)):
+    elif (always_ask or reply.is_filtered is None or api.connection.token) and (doubt := _doubt(api, prefix)):
         context.complain(f"Warning: the result may be incomplete: {doubt}")
 
 
 def _doubt(api: API, prefix: str) -> str:
     """Why keys below a prefix may be hidden; empty if no reason is known.
 
-    It asks for the token's rights alone, so it tells nothing of hidden keys. It misses a deny rule further down.
+    It asks only for the token's rights, so it reveals nothing about hidden keys.
     """
-    # The second name stands for the keys below: it gets the rule of the prefix, not that of an exact key.
     try:
-        rights = api.json(command_calls.may_read([prefix, f"{prefix}\0"]), absent=401)  # 401: ACLs are off
+        # Consul and 0.3.0 cannot say whether a rule further down denies keys, so they are only asked about the prefix.
+        # The second name stands for the keys below: it gets the rule of the prefix, not that of an exact key.
+        reads_all = reads_prefix(api, "key", prefix)
+        if reads_all is None:
+            reads_all = all(allowed(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
     except APIError as error:
         return f"the token's rights are unknown: {error}"
-    if all(right["Allow"] for right in rights or ()):
+    if reads_all:
         return ""
     keys = f"all keys that begin with {quote(prefix)}" if prefix else "all keys"
     if api.connection.token:
@@ -236,7 +239,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         reply = api.counted_reply(call(read_tree, key, {}), progress.add)
         pairs = _rows(reply)
     _print_export(context, pairs)
-    _warn_of_hidden_keys(context, api, key, reply)
+    _warn_of_hidden_keys(context, api, key, reply, always_ask=bool(reply.default_policy))
     return 0
 
 

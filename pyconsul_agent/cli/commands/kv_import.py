@@ -7,7 +7,6 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.kv_calls import fits_a_path, read_any_key, write_any_key
@@ -17,6 +16,7 @@ from pyconsul_agent.cli.diffs import difference, printable
 from pyconsul_agent.cli.failures import Failure, at_most, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
+from pyconsul_agent.cli.rights import allowed
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct, wire
@@ -25,8 +25,6 @@ from pyconsul_agent.wire.go.documents import read, text_of
 from pyconsul_agent.wire.go.gojson_reader import decode, mismatch
 from pyconsul_agent.wire.go.gotypes import from_base64
 
-QUESTIONS_MAX = 64
-"""In one request for authorizations."""
 VALUE_BYTES_USUAL = 512 * 1024
 
 Sizes = Sequence[tuple[str, int]]
@@ -111,7 +109,7 @@ def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> 
     values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
     requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not fits_a_path(key)]
     with failing("Error! Cannot tell whether the import would succeed", APIError):
-        stops = [*_too_large(api, values, requests), *_forbidden(api, list(dict(keyed)))]
+        stops = [*too_large(api, values, requests), *_forbidden(api, list(dict(keyed)))]
     for key, reason in stops:
         context.complain(f"Error! The import would stop at key {printable(key)}: {reason}")
     return 1 if stops else 0
@@ -171,7 +169,7 @@ def _malformed(key: str, entry: Entry) -> str:
     return "" if key else "Error! An entry has no key"
 
 
-def _too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
+def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
     """The keys beyond a limit, with the reason. Raises APIError."""
     answer = api.reply(call(LocalAgent.info))
     shown = (decoded(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
@@ -195,13 +193,9 @@ def _is_strict(version: str) -> bool:
 
 def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
     """The keys that the token may not write, with the reason. Raises APIError."""
-    for start in range(0, len(keys), QUESTIONS_MAX):
-        part = list(keys[start : start + QUESTIONS_MAX])
-        if (replies := api.json(command_calls.may_write(part), absent=401)) is None:  # ACLs are off
-            return
-        for key, reply in zip(part, replies, strict=True):
-            if not reply["Allow"]:
-                yield key, "the token lacks key:write"
+    for key, is_allowed in zip(keys, allowed(api, [("key", key, "write") for key in keys]), strict=True):
+        if not is_allowed:
+            yield key, "the token lacks key:write"
 
 
 IMPORT = Command(

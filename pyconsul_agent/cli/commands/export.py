@@ -1,0 +1,189 @@
+"""`export`: writes a cluster's keys, config entries, policies and roles as the files that `apply` reads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import quote
+
+from pyconsul_agent.cli.command import SERVER_FLAGS, Command, Context
+from pyconsul_agent.cli.commands.apply import refuse
+from pyconsul_agent.cli.commands.config_entries import KINDS
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.rights import allowed, may_read_all
+from pyconsul_agent.cli.settings import access, cluster, entries
+from pyconsul_agent.cli.settings.directory import (
+    CONFIG,
+    INCOMPLETE,
+    KV,
+    POLICIES,
+    ROLES,
+    SECTIONS,
+    Directory,
+    read_directory,
+    remove_file,
+    write_file,
+)
+from pyconsul_agent.cli.settings.keys import value_of
+from pyconsul_agent.cli.settings.paths import unwritable
+from pyconsul_agent.cli.settings.steps import json_file
+from pyconsul_agent.cli.terminal import Progress
+from pyconsul_agent.errors import reason_of
+
+INCOMPLETE_TEXT = b"This export is partial or was interrupted. `apply -prune` is refused while this file exists.\n"
+
+
+@dataclass
+class Export:
+    """The files to write, by their path in the directory, and what is left out."""
+
+    files: dict[str, bytes] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    skipped: int = 0
+
+    def add(self, section: str, kind: str, files: dict[str, bytes]) -> None:
+        """Add the files of a section, except those whose names cannot be written."""
+        problems = unwritable(files)
+        self.files |= {f"{section}/{name}": data for name, data in files.items() if name not in problems}
+        for name, problem in sorted(problems.items()):
+            self.skip(f"{kind} {name}", f"it cannot be a file name, because {problem}")
+
+    def skip(self, what: str, reason: str) -> None:
+        """Note that a setting is not exported."""
+        self.skipped += 1
+        self.notes.append(f"Skipped {what}: {reason}")
+
+
+def run_export(context: Context, arguments: Sequence[str]) -> int:
+    """Make a directory equal to the cluster's settings."""
+    if not arguments or not arguments[0]:
+        return context.complain("Error! Missing DIR argument")
+    at_most(arguments, 1, "Error! ")
+    root, api, export = Path(arguments[0]), context.api(), Export()
+    with opening("Error! Cannot "):
+        directory = read_directory(root) if root.exists() else Directory(root)
+    # Files that are not settings must not be replaced or removed, so every existing file has to be valid.
+    errors = list(directory.errors)
+    entry_files, access_files = entries.read_files(directory, errors), access.read_files(directory, errors)
+    if errors:
+        return refuse(context, errors)
+    with failing("Error! Nothing was written, because the cluster's settings cannot be read", APIError):
+        hidden = _hidden(api)
+        gaps = [f"The token may not read all {what}" for what in hidden]
+        if hidden and not context.on("partial"):
+            return refuse(context, [*gaps, "Use another token, or -partial to export what this one may read"])
+        _add_keys(api, export)
+        _add_entries(api, entry_files, export)
+        if "policies and roles" not in hidden:
+            _add_access(api, access_files, export)
+    context.err.writelines(f"{printable(note)}\n" for note in export.notes + gaps)
+    try:
+        _write(context, directory, export, is_partial=bool(hidden))
+    except OSError as error:
+        raise Failure(f"Error! The export is incomplete: {printable(reason_of(error))}") from None
+    counts = ", ".join(f"{sum(name.startswith(f'{each}/') for name in export.files)} in {each}/" for each in SECTIONS)
+    skipped = f"; {export.skipped} skipped" if export.skipped else ""
+    context.say(f"{'Partial export' if hidden else 'Exported'} to {root}: {counts}{skipped}.")
+    return 0
+
+
+def _hidden(api: API) -> list[str]:
+    """Return the kinds of settings of which the token may not read all."""
+    sees = {
+        "keys": may_read_all(api, "key"),
+        "config entries": all(cluster.sees_all_entries(api, kind) for kind in KINDS),
+        "policies and roles": allowed(api, [("acl", "", "read")])[0],
+    }
+    return [what for what, sees_all in sees.items() if not sees_all]
+
+
+def _add_keys(api: API, export: Export) -> None:
+    stored, expiring, values = cluster.read_keys(api, [""]), cluster.expiring_keys(api), {}
+    for key, pair in stored.items():
+        if reason := cluster.runtime_use(pair, expiring):
+            export.skip(f"key {key}", reason)
+            continue
+        values[key] = value_of(pair)
+        if pair["Flags"]:
+            export.notes.append(f"The flags of key {key} ({pair['Flags']}) are not exported")
+    export.add(KV, "key", values)
+
+
+def _add_entries(api: API, existing: entries.Written, export: Export) -> None:
+    """Add the config entries. A file that already describes its entry is kept, with its name and its comments."""
+    files = {}
+    for stored in cluster.read_entries(api):
+        file, document = existing.get(entries.identity(stored), (None, {}))
+        if file is not None and entries.is_same(document, stored):
+            files[file.name] = file.data
+        else:
+            name = f"{stored['Kind']}/{quote(stored['Name'], safe='', errors='replace')}.json"
+            files[name] = json_file(entries.exported(stored))
+    export.add(CONFIG, "config entry", files)
+
+
+def _add_access(api: API, existing: access.AccessFiles, export: Export) -> None:
+    if (policies := cluster.read_policies(api)) is None:
+        return
+    files = {}
+    for policy in (each for each in policies if not cluster.is_builtin(each)):
+        file, written = existing.policies.get(policy["Name"].lower(), (None, {}))
+        if file is not None and (written["Name"], written["Rules"]) == (policy["Name"], access.plain_rules(policy)):
+            files[file.name] = file.data
+        else:
+            files[f"{policy['Name']}.hcl"] = policy["Rules"].encode(errors="replace")
+        if meta := access.policy_meta(policy):
+            files[policy["Name"] + access.META_SUFFIX] = json_file(meta)
+    export.add(POLICIES, "policy", files)
+    files = {}
+    for role in map(access.stored_role, cluster.read_roles(api)):
+        file, written = existing.roles.get(role["Name"].lower(), (None, {}))
+        if file is not None and written == role:
+            files[file.name] = file.data
+        else:
+            files[f"{role['Name']}.json"] = json_file(role)
+    export.add(ROLES, "role", files)
+
+
+def _write(context: Context, directory: Directory, export: Export, *, is_partial: bool) -> None:
+    """Write the files that differ, and remove those of settings that no longer exist. Raises OSError and Failure."""
+    root = directory.root
+    present = {f"{section}/{file.name}": file.data for section in SECTIONS for file in directory.files[section]}
+    outdated = sorted(present.keys() - export.files.keys())
+    if is_partial and outdated:
+        raise Failure(
+            f"Error! Nothing was written: {printable(str(root / outdated[0]))} may belong to a setting that the token "
+            "cannot read. Export to an empty directory."
+        )
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_file(root, INCOMPLETE, INCOMPLETE_TEXT)
+    for name in outdated:
+        remove_file(root, name)
+        context.say(f"Removed {printable(str(root / name))}")
+    with Progress(context.err, "Exporting", len(export.files), unit="files") as progress:
+        for name, data in export.files.items():
+            if present.get(name) != data:
+                write_file(root, name, data)
+            progress.add(1)
+    (root / KV).mkdir(exist_ok=True)  # so that `apply` accepts the export of an empty cluster
+    if not is_partial:
+        (root / INCOMPLETE).unlink()
+
+
+EXPORT = Command(
+    "consul export [options] DIR",
+    "Writes the cluster's keys, config entries, policies and roles to DIR, as files for version control and for "
+    "`apply`. In kv/, config/, policies/ and roles/ of DIR, it removes the files of settings that the cluster does "
+    "not have.",
+    run_export,
+    (
+        SERVER_FLAGS[0],
+        Flag("partial", "bool", "Export what the token may read, instead of failing if it may not read everything."),
+    ),
+    groups="C",
+    flags_follow=True,
+)

@@ -1,0 +1,45 @@
+"""Asks the agent what the token may do. The responses reveal nothing about hidden data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.cli.http_api import API, APIError
+
+QUESTIONS_MAX = 64
+"""In one request."""
+
+
+def allowed(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
+    """Return for each resource, name and access whether the token has it. Raises APIError."""
+    found: list[bool] = []
+    for start in range(0, len(questions), QUESTIONS_MAX):
+        replies = api.json(command_calls.authorize(questions[start : start + QUESTIONS_MAX]), absent=401)
+        if replies is None:  # ACLs are disabled
+            return [True] * len(questions)
+        found += (reply["Allow"] for reply in replies)
+    return found
+
+
+def reads_prefix(api: API, resource: str, prefix: str) -> bool | None:
+    """Return whether the token may read every key, service or intention with a prefix, or None if the agent cannot say.
+
+    Raises APIError.
+    """
+    try:
+        return allowed(api, [(resource, prefix, "read-prefix")])[0]
+    except APIError as error:
+        if error.status not in (400, 500) or "Invalid access level" not in str(error):
+            raise
+        return None
+
+
+def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
+    """Return whether the token is known to read every key, service or intention with a prefix. Raises APIError."""
+    if (known := reads_prefix(api, resource, prefix)) is not None:
+        return known
+    # Consul and pyconsul 0.3.0 can only confirm the stronger right to write all of them.
+    if resource == "key":
+        return allowed(api, [("key", prefix, "write-prefix")])[0]
+    return all(allowed(api, [("intention", "*", "write"), (resource, "\0", "read")]))

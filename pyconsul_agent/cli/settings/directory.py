@@ -1,0 +1,147 @@
+"""Reads and writes the files of a settings directory. It never follows a symbolic link inside the directory."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.settings.paths import is_backup, is_tool_file, parents
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire.go.documents import text_of
+
+KV, CONFIG, POLICIES, ROLES = SECTIONS = ("kv", "config", "policies", "roles")
+INCOMPLETE = "INCOMPLETE"
+"""The file that marks an export as partial or interrupted. `apply -prune` refuses a directory that has it."""
+TEMPORARY = ".pyconsul-export~"
+FILE_BYTES_MAX = 64 * 1024 * 1024
+DEPTH_MAX = 400
+DOCUMENT_SUFFIXES = (".hcl", ".json")
+
+
+@dataclass(frozen=True)
+class File:
+    """One file. `name` is its path inside the section, and `shown` is its path as the user would type it."""
+
+    name: str
+    shown: str
+    data: bytes
+
+    def text(self) -> str:
+        """Return the content as text with Unix line endings. Raises DecodeError."""
+        return text_of(self.data).replace("\r\n", "\n")
+
+    def error(self, reason: object) -> str:
+        """Return an error message that starts with the file and the line that it is about."""
+        text = " ".join(str(reason).split())
+        if place := re.search(r"(?:At (\d+):\d+|\bline (\d+)): ", text):
+            return f"{self.shown}:{place[1] or place[2]}: {text.replace(place[0], '', 1)}"
+        return f"{self.shown}:{self._line_about(text)}: {text}"
+
+    def _line_about(self, reason: str) -> int:
+        """Return the first line with a word that the reason quotes or ends with, or else line 1."""
+        try:
+            lines = self.text().rstrip("\n").lower().replace("_", "").split("\n")
+        except DecodeError:
+            return 1
+        if "unexpected end" in reason:
+            return len(lines)
+        quoted = re.findall(r"""["']([^"']+)["']""", reason)
+        fields = [part.partition("[")[0] for word in quoted for part in reversed(word.split("."))]
+        for word in (*quoted, *fields, *re.findall(r": ([\w-]+)$", reason)):
+            wanted = re.compile(rf"(?<![\w-]){re.escape(word.lower().replace('_', ''))}(?![\w-])")
+            for number, line in enumerate(lines, 1):
+                if word and wanted.search(line):
+                    return number
+        return 1
+
+
+@dataclass
+class Directory:
+    """The content of a settings directory, and what is wrong with it."""
+
+    root: Path
+    files: dict[str, list[File]] = field(default_factory=lambda: {section: [] for section in SECTIONS})
+    key_prefixes: list[str] = field(default_factory=list)
+    """The directories directly in `kv/`, each with a slash at its end."""
+    errors: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether it is the result of a partial or interrupted export."""
+        return os.path.lexists(self.root / INCOMPLETE)
+
+
+def read_directory(root: Path) -> Directory:
+    """Read all files of the sections. Raises OSError."""
+    found = Directory(root)
+    for entry in _listed(root):
+        if entry.name in SECTIONS and entry.is_dir(follow_symlinks=False):
+            found.files[entry.name] += _files(found, entry.name, Path(entry.path), "")
+        elif entry.name in SECTIONS:
+            found.errors.append(f"{_shown(entry)}: this must be a directory, not a file or a symbolic link")
+        elif entry.is_dir() and not entry.name.startswith("."):
+            found.notes.append(f"Ignored {_shown(entry)}: the directories with settings are {', '.join(SECTIONS)}")
+    return found
+
+
+def _listed(path: Path) -> list[os.DirEntry[str]]:
+    with os.scandir(path) as entries:
+        return sorted(entries, key=lambda entry: entry.name)
+
+
+def _shown(entry: os.DirEntry[str]) -> str:
+    return printable(os.path.normpath(entry.path))
+
+
+def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
+    for entry in _listed(path):
+        name, shown = prefix + entry.name, _shown(entry)
+        is_document = entry.name.lower().endswith(DOCUMENT_SUFFIXES)
+        if is_tool_file(entry.name):
+            continue
+        if is_backup(entry.name):
+            found.notes.append(f"Ignored {shown}: it is a backup or temporary file")
+        elif entry.is_symlink():
+            found.errors.append(f"{shown}: symbolic links are not followed; replace it with a copy")
+        elif entry.is_dir() and name.count("/") >= DEPTH_MAX:
+            found.errors.append(f"{shown}: the directories are nested too deeply")
+        elif entry.is_dir():
+            if section == KV and not prefix:
+                found.key_prefixes.append(f"{name}/")
+            yield from _files(found, section, Path(entry.path), f"{name}/")
+        elif not entry.is_file():
+            found.errors.append(f"{shown}: this is not a regular file")
+        elif section != KV and not is_document:
+            if not entry.name.lower().startswith("readme") and not entry.name.lower().endswith(".md"):
+                found.errors.append(f"{shown}: files in {section}/ must end with .hcl or .json")
+        elif entry.stat().st_size > FILE_BYTES_MAX:
+            found.errors.append(f"{shown}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+        else:
+            yield File(name, shown, Path(entry.path).read_bytes())
+
+
+def write_file(root: Path, name: str, data: bytes) -> None:
+    """Replace a file in one step. Only its owner can read it, because it may hold a secret. Raises OSError."""
+    for parent in parents(name):
+        if (root / parent).is_symlink():
+            raise NotADirectoryError(f"{root / parent} is a symbolic link")
+        (root / parent).mkdir(exist_ok=True)
+    temporary = (root / name).with_name(TEMPORARY)
+    temporary.unlink(missing_ok=True)
+    with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        file.write(data)
+    temporary.replace(root / name)
+
+
+def remove_file(root: Path, name: str) -> None:
+    """Remove a file, and the directories that this leaves empty. Raises OSError."""
+    (root / name).unlink()
+    for parent in reversed(list(parents(name))):
+        if _listed(root / parent):
+            return
+        (root / parent).rmdir()

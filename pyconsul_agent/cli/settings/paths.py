@@ -1,0 +1,105 @@
+"""Decides which file names hold settings, and which names can be written as files. Pure."""
+
+from __future__ import annotations
+
+import os
+import unicodedata
+from collections.abc import Iterable, Iterator
+from fnmatch import translate
+
+from pyconsul_agent.patterns import pattern
+
+NAME_BYTES_MAX = 255
+PATH_BYTES_MAX = 768
+"""This leaves room for the directory's own path within the 1,024 bytes that macOS allows."""
+TOOL_FILES = frozenset(
+    {".git", ".gitattributes", ".gitignore", ".gitkeep", ".gitmodules", ".keep", ".hg", ".svn", ".idea", ".vscode"}
+    | {".editorconfig", ".ds_store", "thumbs.db", "desktop.ini", "__macosx"}
+)
+"""Files and directories of version control, editors and file managers, in lower case."""
+BACKUP_PATTERNS = ("*~", "#*#", ".#*", "._*", ".*.sw[a-p]", "*.swp", "*.bak", "*.orig", "*.rej", "*.tmp", "~$*", ".~*")
+_BACKUP = pattern("|".join(map(translate, BACKUP_PATTERNS)))
+_NOT_ON_WINDOWS = pattern(r'[\\:*?"<>|]|[. ]$')
+
+
+def is_tool_file(name: str) -> bool:
+    """Return whether a file or directory belongs to a tool such as git."""
+    return name.lower() in TOOL_FILES
+
+
+def is_backup(name: str) -> bool:
+    """Return whether a name is that of an editor's backup or temporary file."""
+    return _BACKUP.match(name.lower()) is not None
+
+
+def name_problem(path: str) -> str:
+    """Return why a name with slashes cannot be a file that `apply` reads back, or "" if it can."""
+    if path.endswith("/"):
+        return "it ends with a slash"
+    if any(character == "\ufffd" or "\ud800" <= character <= "\udfff" for character in path):
+        return "it is not valid UTF-8"
+    if any(character < " " or character == "\x7f" for character in path):
+        return "it contains a control character"
+    if len(path.encode()) > PATH_BYTES_MAX:
+        return "it is too long"
+    for part in path.split("/"):
+        if part in ("", ".", ".."):
+            return 'it has an empty part, "." or ".."'
+        if len(part.encode()) > NAME_BYTES_MAX:
+            return "a part of it is too long"
+        if is_tool_file(part) or is_backup(part):
+            return f'apply ignores files named "{part}"'
+        if os.name == "nt" and _NOT_ON_WINDOWS.search(part):
+            return "Windows does not allow this name"
+    return ""
+
+
+def parents(path: str) -> Iterator[str]:
+    """Yield the directories of a path, outermost first."""
+    parts = path.split("/")
+    for length in range(1, len(parts)):
+        yield "/".join(parts[:length])
+
+
+def _folded(path: str) -> str:
+    """Return the form in which macOS and Windows compare names."""
+    return unicodedata.normalize("NFD", path).casefold()
+
+
+class Tree:
+    """A set of files that can exist together on any file system."""
+
+    def __init__(self, paths: Iterable[str] = ()) -> None:
+        self._spellings: dict[str, str] = {}
+        self._directories: set[str] = set()
+        for path in paths:
+            self.add(path)
+
+    def add(self, path: str) -> None:
+        """Add a file and its directories."""
+        self._directories.update(parents(path))
+        for each in (*parents(path), path):
+            self._spellings.setdefault(_folded(each), each)
+
+    def problem(self, path: str) -> str:
+        """Return why a file cannot be added, or "" if it can. Add the files in a directory before its namesake."""
+        if problem := name_problem(path):
+            return problem
+        if path in self._directories:
+            return "it is also a directory"
+        for each in (*parents(path), path):
+            other = self._spellings.get(_folded(each), each)
+            if other != each:
+                return f'it collides with "{other}" on file systems that ignore case'
+        return ""
+
+
+def unwritable(paths: Iterable[str]) -> dict[str, str]:
+    """Return the paths that cannot be written together with the others, each with the reason."""
+    tree, problems = Tree(), {}
+    for path in sorted(paths, key=lambda each: (-each.count("/"), each)):
+        if problem := tree.problem(path):
+            problems[path] = problem
+        else:
+            tree.add(path)
+    return problems

@@ -1,0 +1,218 @@
+"""`apply` and `export` against an agent."""
+
+import json
+import os
+import sys
+
+import pytest
+
+from pyconsul_agent.api.command_calls import key_transaction
+from pyconsul_agent.cli.http_api import APIError, api_of
+from pyconsul_agent.cli.settings import keys
+from pyconsul_agent.sync import Agent
+from tests.unit.cli.later_support import consul
+
+ROOT = "00000000-0000-4000-8000-000000000001"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+RULES = 'key_prefix "app/" {\n  policy = "read"\n}\n'
+DEFAULTS = 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n'
+ROUTER = '{"Kind": "service-router", "Name": "web", "Routes": [{"Match": {"HTTP": {"PathPrefix": "/a"}}}]}'
+INTENTIONS = 'kind = "service-intentions"\nname = "web"\nsources { name = "*"\n action = "deny" }\n'
+SETTINGS = {
+    "kv/app/color": "blue",
+    "kv/app/raw": b"\xef\xbb\xbf\x00\xff\r\n",
+    "kv/app/empty": "",
+    "kv/app/.env": "A=1\n",
+    "kv/top level?#%": "x",
+    "config/a-router.json": ROUTER,
+    "config/web.hcl": DEFAULTS,
+    "config/more/intentions.hcl": INTENTIONS,
+    "config/mesh.hcl": 'Kind = "mesh"\n',
+    "policies/reader.hcl": RULES,
+    "policies/reader.meta.json": '{"Datacenters": ["dc1"]}',
+    "roles/team.hcl": 'policies = ["reader"]\nservice_identities { service_name = "web" }\n',
+}
+
+
+class Site:
+    """An agent, and a directory of settings."""
+
+    def __init__(self, agent, root):
+        self.agent, self.root = agent, root
+
+    def run(self, *words, token=ROOT):
+        return consul(str(self.agent.http), *words, CONSUL_HTTP_TOKEN=token)
+
+    def write(self, files):
+        for name, data in files.items():
+            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.root / name).write_bytes(data if isinstance(data, bytes) else data.encode())
+
+    def apply(self, *flags, token=ROOT):
+        return self.run("apply", *flags, self.root, token=token)
+
+    def put(self, *names):
+        api = api_of({"http-addr": str(self.agent.http), "token": ROOT}, {}, sys.stderr)
+        api.body(key_transaction([{"Verb": "set", "Key": name, "Value": "dg=="} for name in names]))
+
+    def keys(self):
+        return {entry.key: entry.value for entry in self.agent.client.kv.entries(token=ROOT)}
+
+    def token(self, rules):
+        acl = self.agent.client.acl
+        policy = acl.create_policy(f"p{len(acl.policies(token=ROOT))}", rules, token=ROOT)
+        return acl.create_token(policies=[policy.name], token=ROOT).secret
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Agent(acl=ACL, connect={"enabled": True}) as agent:
+        yield Site(agent, tmp_path / "settings")
+
+
+def files_in(root):
+    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+def test_settings_are_applied_in_dependency_order_and_an_export_changes_nothing(site, tmp_path):
+    site.write(SETTINGS | {"kv/app/color~": "old", "kv/.git/HEAD": "x", "config/.web.hcl.swp": b"\0", "README": "x"})
+    code, out, _ = site.apply("-dry-run")
+    assert (code, site.keys()) == (2, {}) and "+++ key app/color\n@@ -0,0 +1 @@\n+blue\n" in out
+    code, out, err = site.apply()
+    assert code == 0, err
+    assert out.index("policy reader") < out.index("role team")
+    assert out.index("service-defaults/web") < out.index("service-router/web")
+    values = {name[3:]: data for name, data in files_in(site.root).items() if name in SETTINGS and name[:3] == "kv/"}
+    assert site.keys() == values
+    assert site.apply("-dry-run", "-prune")[0] == 0
+    assert site.run("export", tmp_path / "copy")[0] == 0
+    assert (
+        site.run("apply", "-prune", tmp_path / "copy")[1] == "Success! 0 created, 0 updated, 0 deleted, 11 unchanged.\n"
+    )
+    assert json.loads((tmp_path / "copy/policies/reader.meta.json").read_text()) == {"Datacenters": ["dc1"]}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+def test_documents_mean_the_same_as_windows_saves_them(site, encoding):
+    site.write(SETTINGS)
+    assert site.apply()[0] == 0
+    site.write(
+        {name: text.replace("\n", "\r\n").encode(encoding) for name, text in SETTINGS.items() if name[:3] != "kv/"}
+    )
+    assert site.apply("-dry-run")[0] == 0
+
+
+def test_an_error_names_file_and_line_and_nothing_is_written(site):
+    cases = {
+        "config/syntax.hcl": ('Kind = "service-defaults"\nName = = "a"\n', 2),
+        "config/syntax.json": ('{\n"Kind": "mesh",\n]', 3),
+        "config/field.hcl": (f'{DEFAULTS}\nProtocl = "tcp"\n', 5),
+        "config/kind.hcl": ('\nKind = "nope"\nName = "a"\n', 2),
+        "config/tcp.json": (ROUTER, 1),
+        "policies/level.hcl": ('\nacl = "wirte"\n', 2),
+        "roles/link.json": ('{\n"Policies": [\n"absent"]}', 3),
+    }
+    site.write({"kv/app/a": "1"})
+    for name, (text, line) in cases.items():
+        site.write({name: text})
+        code, _, err = site.apply()
+        assert code == 1 and f"{name}:{line}: " in err, err
+        (site.root / name).unlink()
+    site.write({"kv/app/large": b"x" * 600_000})
+    assert "kv/app/large: its value has 600000 bytes" in site.apply()[2]
+    assert site.keys() == {}
+
+
+def test_prune_stays_within_the_prefixes_and_kinds_of_the_directory(site):
+    site.write(SETTINGS | {"policies/old.hcl": "", "config/api.hcl": DEFAULTS.replace("web", "api")})
+    assert site.apply()[0] == 0
+    site.put("app/old", "app/folder/", "application", "other/a")
+    site.agent.client.kv.put("app/brief", "v", expire_after="1h", token=ROOT)
+    for name in ("policies/old.hcl", "config/api.hcl", "config/a-router.json"):
+        (site.root / name).unlink()
+    assert site.apply("-dry-run")[0] == 0
+    assert site.apply("-prune")[1].splitlines()[:-1] == [
+        "Deleted config entry service-defaults/api",
+        "Deleted key app/old",
+        "Deleted policy old",
+    ]
+
+
+def test_a_concurrent_change_is_a_conflict_and_a_second_run_finishes(site, monkeypatch):
+    site.write({f"kv/app/{number:03}": "mine" for number in range(200)} | {"kv/app/large": b"x" * 500_000})
+    commit = keys._commit
+
+    def interfere(api, batch, stored):
+        site.put("app/070")
+        commit(api, batch, stored)
+
+    def fail(api, batch, stored):
+        raise APIError("No cluster leader", 500)
+
+    monkeypatch.setattr(keys, "_commit", interfere)
+    code, out, err = site.apply()
+    assert (code, out.count("Created"), site.keys()["app/070"]) == (1, 64, b"v")
+    assert "Conflict: another client changed key app/070" in err and "64 of 201 changes were applied" in err
+    monkeypatch.setattr(keys, "_commit", fail)
+    assert "may have been applied" in site.apply()[2]
+    monkeypatch.undo()
+    assert site.apply()[1].endswith("Success! 136 created, 1 updated, 0 deleted, 64 unchanged.\n")
+
+
+def test_export_reports_keys_that_cannot_be_files_and_prune_keeps_them(site, tmp_path):
+    odd = [
+        "../out",
+        "app/../../../out",
+        "/abs",
+        "app//x",
+        "app/",
+        "app/dir",
+        "app/case",
+        "app/a.bak",
+        "app/.git/config",
+    ]
+    odd += ["app/" + "x" * 300, "app/nul\0"]
+    site.put(*odd, "app/dir/a", "app/Case")
+    code, out, err = site.run("export", site.root)
+    assert (code, err.count("Skipped key")) == (0, len(odd)) and f"{len(odd)} skipped" in out
+    assert set(files_in(tmp_path)) == {"settings/kv/app/dir/a", "settings/kv/app/Case"}
+    assert site.apply("-prune", "-dry-run")[0] == 0
+
+
+def test_symbolic_links_are_refused(site, tmp_path):
+    site.put("app/a")
+    (tmp_path / "outside").mkdir()
+    (site.root / "kv").mkdir(parents=True)
+    os.symlink(tmp_path / "outside", site.root / "kv/app")
+    for command in ("export", "apply"):
+        code, _, err = site.run(command, site.root)
+        assert code == 1 and "kv/app: symbolic links are not followed" in err
+    assert files_in(tmp_path / "outside") == {}
+
+
+def test_a_second_export_removes_outdated_settings_and_keeps_other_files(site):
+    site.write(SETTINGS | {"notes.txt": "x", "config/README.md": "x"})
+    assert site.apply()[0] == 0
+    before = files_in(site.root)
+    site.agent.client.kv.delete("app/color", token=ROOT)
+    assert site.run("export", site.root)[0] == 0
+    after = files_in(site.root)
+    assert before.keys() - after.keys() == {"kv/app/color"} and after.keys() <= before.keys()
+    assert after["config/web.hcl"] == DEFAULTS.encode()
+    site.write({"config/other-program.json": "{}"})
+    assert site.run("export", site.root)[0] == 1
+
+
+def test_a_token_that_cannot_read_everything_neither_prunes_nor_exports_silently(site):
+    site.put("app/a", "app/old", "app/secret/b")
+    token = site.token('key_prefix "" { policy = "write" } key_prefix "app/secret/" { policy = "deny" }')
+    assert "may be incomplete" in site.run("kv", "export", "app/", token=token)[2]
+    code, _, err = site.run("export", site.root, token=token)
+    assert (code, site.root.exists()) == (1, False) and "may not read all keys" in err
+    assert site.run("export", "-partial", site.root, token=token)[0] == 0
+    assert "incomplete export" in site.apply("-prune")[2]
+    (site.root / "INCOMPLETE").unlink()
+    assert "Cannot prune app/" in site.apply("-prune", token=token)[2]
+    site.write({"kv/app/a": "new", "kv/app/secret/b": "new"})
+    assert "kv/app/secret/b: the token lacks key:write" in site.apply(token=token)[2]
+    assert set(site.keys().values()) == {b"v"} and len(site.keys()) == 3
