@@ -24,6 +24,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
@@ -36,7 +37,7 @@ from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.service import EnrollmentService
 from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import Grant, Trust
-from pyconsul_agent.structs.observations import BackupStatus
+from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
@@ -79,6 +80,7 @@ class Enrollment:
         self._backups: Backups | None = None
         self._reunion: RestoreRejoin | None = None
         self._renewal: Renewal | None = None
+        self._survivor: Survivor | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
@@ -114,6 +116,13 @@ class Enrollment:
         """For the findings."""
         return BackupStatus() if self._backups is None else self._backups.status()
 
+    def takeover_status(self) -> TakeoverStatus:
+        """Return what the findings say about a takeover that has not completed."""
+        status = TakeoverStatus()
+        if self._reunion is not None and self._service is not None:
+            status = self._reunion.status(self._service.is_client_name)
+        return replace(status, waits_for=self._survivor.waits_for if self._survivor else "")
+
     def renewal_error(self) -> str:
         """Return why no server renews this client's enrollment; empty if one does."""
         return "" if self._renewal is None else self._renewal.error
@@ -127,7 +136,7 @@ class Enrollment:
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
         survivor = Survivor(options, env, log, identity_store, exchange, census, lan, record, fatal=fatal)
-        self._renewal = renewal
+        self._renewal, self._survivor = renewal, survivor
         tasks.start(renewal.keep(), "enrollment's file")
         if options.enrollment.ca_copy:
             tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, log), "copy of the CA")

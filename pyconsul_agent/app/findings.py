@@ -30,7 +30,7 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus, release_of
 from pyconsul_agent.structs.methods import STATUS_LEADER
-from pyconsul_agent.structs.observations import ACLS_OFF, BackupStatus, BrokenLink, Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, BackupStatus, BrokenLink, Observations, Peer, TakeoverStatus
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.registry import Registry
 from pyconsul_agent.wire.netrpc import without_wrapping
@@ -172,6 +172,7 @@ class Findings:
             coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
             backups=self._backups(),
+            takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
         self._ledger.take(seen, clock.monotonic())

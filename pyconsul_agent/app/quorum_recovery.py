@@ -10,6 +10,7 @@ import json
 from collections.abc import Mapping
 
 from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.config.options import IDENTITY_FILE
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
@@ -28,6 +29,7 @@ class Survivor(Record):
     voters: Mapping[str, str]
     recovering: bool
     """Whether it has taken over a request already, and has had no leader since."""
+    is_enrolled: bool
 
     @property
     def address(self) -> str:
@@ -65,6 +67,7 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
         last_index=max(state.last_index, snapshot.index if snapshot else 0),
         voters={one.id: one.address for one in known[-1].servers or () if one.suffrage == Suffrage.VOTER},
         recovering=snapshot is not None and snapshot.recovered and state.last_index <= snapshot.index,
+        is_enrolled=files.exists(f"{data_dir}/{IDENTITY_FILE}"),
     )
 
 

@@ -5,7 +5,8 @@ Both happen before the agent is made (docs/internals/decisions/0019-backups.md).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from pyconsul_agent.agent.persist import node_id
 from pyconsul_agent.app.settings import server_config
@@ -32,6 +33,7 @@ from pyconsul_agent.wire.go.gotime import format_time
 NEXT_FILE = "enrollment.next"
 """The identity with which a surviving server starts next."""
 AWAITED_S = 7 * 86400
+CLOCK_TOLERANCE_MS = 60_000
 SETTLE_S = 3.0
 """A follower names a dead leader for up to two seconds. Machines would take that for a leader after the restore."""
 
@@ -83,9 +85,11 @@ async def restored(
         await saved.put_into(storage(options), server_config(options, own_id).raft_server, now_ms)
     except (OSError, StorageError, DecodeError) as error:
         reason = reason_of(error) if isinstance(error, OSError) else error
-        raise ConfigError(f"-restore: cannot store the state: {reason}; mend that and start again") from None
+        raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
     when = format_time(GoTime(saved.saved_ms // 1000))
     log.warn("Restoring an archive: later writes, removals and rotations are not in it", saved=when)
+    if saved.saved_ms > now_ms + CLOCK_TOLERANCE_MS:
+        log.warn("The archive is dated in the future: a clock was or is wrong, so it may not be the newest", saved=when)
     if survivors:
         log.warn("Surviving servers may hold later writes, and will set their data aside", servers=" ".join(survivors))
     if saved.lacks_connect_ca:
@@ -96,6 +100,11 @@ async def restored(
         trust, servers = takeover.for_trial(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
         log.warn(takeover.UNCONFIRMED)
+    elif others:
+        log.warn(
+            "The earlier servers are down, so their machines will join this server. If this is a rehearsal, stop it "
+            "now, empty the data directory, and use -trial"
+        )
     return Identity(
         name=options.node_name,
         grant=grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl)),
@@ -108,15 +117,25 @@ async def restored(
 async def _read(env: Env, asked: Enrolled) -> SavedCluster:
     def read() -> SavedCluster:
         path = asked.backup_key_file
-        keys = decode_keys(env.files.read(path, bytes_max=KEY_FILE_BYTES_MAX)) if path else []
-        return SavedCluster(env.files, asked.restore, keys)
+        with _naming("-backup-key-file", path):
+            keys = decode_keys(env.files.read(path, bytes_max=KEY_FILE_BYTES_MAX)) if path else []
+        with _naming("-restore", asked.restore):
+            return SavedCluster(env.files, asked.restore, keys)
 
+    return await env.blocking(read)
+
+
+@contextmanager
+def _naming(flag: str, path: str) -> Iterator[None]:
+    """Turn the errors of reading a file into a ConfigError that names the file and its flag."""
     try:
-        return await env.blocking(read)
+        yield
     except OSError as error:
-        raise ConfigError(f"-restore: open {reason_of(error)}: check -restore and -backup-key-file") from None
+        reason = (error.strerror or str(error)).lower()
+        fix = "download the backup first" if "://" in path else "check the path"
+        raise ConfigError(f"{flag}: cannot read {path}: {reason}: {fix}") from None
     except DecodeError as error:
-        raise ConfigError(f"cannot restore {asked.restore}: {error.reason}") from None
+        raise ConfigError(f"{flag}: cannot use {path}: {error.reason}") from None
 
 
 async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bool]:

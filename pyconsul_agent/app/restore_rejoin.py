@@ -32,6 +32,7 @@ from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.structs.enrollment import Span
 from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.observations import TakeoverStatus
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.go import gojson
@@ -44,6 +45,8 @@ KNOCKING_ROUNDS = 3
 """Rounds before the gossip pools are merged, so that the machines of a living cluster can object first."""
 LOOK_REUSED_S = 1.0
 NAMED_AFTER_S = 120.0
+CONTESTED_S = 45.0
+"""How long a sign of the earlier cluster is reported. It is longer than a round of calls to unreachable hosts."""
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
 
 
@@ -76,6 +79,7 @@ class RestoreRejoin:
         self._storing = asyncio.Lock()
         self._looking = asyncio.Lock()
         self._rival, self._reused_until = "", 0.0
+        self._contested_by, self._contested_until = "", -math.inf
 
     def _load(self) -> Awaited:
         """Read RESTORE_FILE. A server without it has joined an established cluster, or has stopped calling."""
@@ -91,6 +95,18 @@ class RestoreRejoin:
     def has_followers(self) -> bool:
         """Whether any machine depends on this server."""
         return self._awaited.has_followers
+
+    def status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
+        """Return what the findings report. `is_client` says whether a name is that of an enrolled client."""
+        awaited = self._awaited
+        rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
+        if self._own.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
+            return TakeoverStatus(rival=rival)
+        if not takeover.is_authorized(self._own.trust.takeover):
+            return TakeoverStatus(rival=rival, is_unconfirmed=True)
+        returned = {each.name.lower() for each in self._returned()}
+        absent = tuple(name for name in awaited.names if name not in returned and is_client(name))
+        return TakeoverStatus(rival=rival, absent_clients=absent)
 
     def leader_spans(self) -> tuple[Span, ...]:
         """Return when this server had a leader."""
@@ -189,6 +205,7 @@ class RestoreRejoin:
         """Stop for good, unless machines depend on this server already."""
         cause = f"the cluster that this server has restored still has a leader, or has had one since, {source}"
         if self.has_followers or self._returned():
+            self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
             self._throttled.say(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:

@@ -34,6 +34,8 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 TICK_S = 1.0
 SEARCH_S = 5.0
 """The interval between searches. A new caller is greeted at the next tick."""
+WAITING_S = 45.0
+"""How long the decision to wait is reported. It is longer than a search among unreachable hosts."""
 SEARCHES_PER_LOOKUP = 6
 """`retry_join` may name a cloud's API, so it is consulted less often."""
 
@@ -64,6 +66,13 @@ class Survivor:
         self._record = record
         self._fatal = fatal
         self._throttled = ThrottledLog(env.clock.monotonic)
+        self._waits_for, self._waits_until = "", 0.0
+
+    @property
+    def waits_for(self) -> str:
+        """The restored server that this machine would join if its own servers were known to be lost, or ""."""
+        is_waiting = self._env.clock.monotonic() < self._waits_until and not self._record.has_leader
+        return self._waits_for if is_waiting else ""
 
     async def run(self) -> None:
         """Search until cancelled. In a healthy cluster there is no address to greet."""
@@ -154,7 +163,10 @@ class Survivor:
         if self._own.trust != trust:
             return
         verdict = takeover.verdict(offer, evidence)
+        self._waits_for = ""
         if verdict is Verdict.WAIT:
+            if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:
+                self._waits_for, self._waits_until = server, self._env.clock.monotonic() + WAITING_S
             message = "not joining a restored cluster while this one may have a quorum; if not, run `cluster takeover`"
             self._throttled.say(self._log.warn, message, server=server)
         elif verdict is Verdict.OBJECT:
@@ -211,6 +223,7 @@ class Survivor:
             self._log.warn("joining the restored cluster", server=server)
             own.change(replace(own.identity, servers=servers))
             own.take(grant)
+            self._lan.forget_wrong_key(address_of(server)[0])  # its calls were no misconfiguration
             with suppress(NetError):  # the restored server also calls by gossip
                 await self._lan.contact(address_of(server)[0])
             return

@@ -100,6 +100,19 @@ class BackupStatus(Record, kw_only=True):
     """Why the copies in S3 fail or are overdue."""
 
 
+class TakeoverStatus(Record, kw_only=True):
+    """What a machine knows of a takeover after a restore or a recovery that has not completed."""
+
+    is_unconfirmed: bool = False
+    """Whether this server was restored, and may not take over the earlier machines yet."""
+    absent_clients: tuple[str, ...] = ()
+    """The enrolled clients that this restored server is still calling."""
+    rival: str = ""
+    """How this restored server knows that the earlier cluster is running too."""
+    waits_for: str = ""
+    """A restored server that this machine does not join, because its own cluster may have a quorum."""
+
+
 class ServerObservations(Record, kw_only=True):
     """What only a server can see."""
 
@@ -177,6 +190,7 @@ class Observations(Record, kw_only=True):
     is_trial: bool = False
     set_aside: tuple[str, ...] = ()
     """The folders with a server's data from before a restore."""
+    takeover: TakeoverStatus = field(default_factory=TakeoverStatus)
     backups: BackupStatus = field(default_factory=BackupStatus)
     lacks_descriptors: bool = False
     limits_reached: tuple[str, ...] = ()

@@ -147,7 +147,7 @@ def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try(
         node = restorer(site, copies, first)
         for changed, flags, cause in (
             ({"/key": encode_keys([bytes(32)])}, {}, "saved with another key"),
-            ({"/key": b"x"}, {}, "key file is damaged"),
+            ({"/key": b"x"}, {}, "-backup-key-file: cannot use /key: the key file is damaged"),
             ({"/archive": copies["/archive"][:-1]}, {}, "cut short or damaged"),
             ({"/archive": plain[:-9]}, {}, "cut short or damaged"),
             ({"/archive": gzip.compress(b"foreign" * 99)}, {}, "cut short or damaged"),

@@ -54,6 +54,15 @@ KINDS: Mapping[str, Kind] = {
     "recursor-failing": Kind(
         "Check that DNS server, and that it does not forward to this agent. Or change `recursors` and reload."
     ),
+    "takeover-contested": Kind(
+        "Both clusters accept writes. To keep the restored one, stop the earlier servers, run `cluster takeover`, and "
+        "start them one at a time.",
+        public="The cluster from before the restore is running too; `troubleshoot` on the restored server says where.",
+    ),
+    "takeover-unconfirmed": Kind(
+        "If the earlier servers are lost, run `cluster takeover` on the restored server. If they may be running, stop "
+        "the restored server instead."
+    ),
     "ca-expired": _NEW_CA,
     "ca-not-yet-valid": _CHECK_CLOCK,
     "certificate-expired": _NEW_CERTIFICATE,
@@ -123,6 +132,11 @@ KINDS: Mapping[str, Kind] = {
         "Check the receiver and its URL, then run `notify test`. The messages wait, and are sent when it works.", HOLD_S
     ),
     "data-set-aside": Kind("Take what you need from it, as the manual's page on restoring says, and delete it."),
+    "client-not-returned": Kind(
+        "Start it, or read its log. If the earlier servers are lost, run `cluster takeover`. If the client is gone for "
+        "good, run `cluster retire` for it.",
+        public="Clients have not returned since a restore or recovery; `troubleshoot` on that server names them.",
+    ),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),
     "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
     "divergence": Kind(

@@ -139,7 +139,7 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
 def _missing_servers(seen: Observations) -> Iterator[Fault]:
     """Report the servers that Raft should have and does not. Autopilot removes a dead one within seconds."""
     server = seen.server
-    if not server.judged:
+    if not server.judged or seen.is_trial:  # the servers that a trial lacks are running in production
         return
     present = {each.name.lower() for each in server.judged}
     if server.enrolled_servers:
@@ -219,6 +219,22 @@ def _backups(seen: Observations) -> Iterator[Fault]:
         yield Fault("data-set-aside", WARNING, seen.node, summary, folder)
 
 
+def _takeover(seen: Observations) -> Iterator[Fault]:
+    status = seen.takeover
+    if status.rival:
+        summary = f"The cluster from before the restore has a leader, or has had one since, {status.rival}."
+        yield Fault("takeover-contested", CRITICAL, seen.node, summary)
+    if status.waits_for:
+        summary = f"It does not join the restored server at {status.waits_for}, since its own servers may be running."
+        yield Fault("takeover-unconfirmed", CRITICAL, seen.node, summary)
+    elif status.is_unconfirmed:
+        summary = "It was restored or recovered, and takes over no machine while the earlier servers may be running."
+        yield Fault("takeover-unconfirmed", WARNING, seen.node, summary)
+    for name in status.absent_clients[:LISTED_MAX]:
+        summary = "It is enrolled, but has not joined the cluster since the restore or recovery."
+        yield Fault("client-not-returned", WARNING, name, summary)
+
+
 def _state(seen: Observations) -> Iterator[Fault]:
     if seen.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root.")
@@ -247,6 +263,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _registrations,
     _storage,
     _backups,
+    _takeover,
     _state,
     progress_rules.commits,
     progress_rules.logs,

@@ -63,6 +63,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         except OSError as error:
             return context.complain(f"Error writing to {one.data_dir}: {error.strerror}")
     context.say(f"Written for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
+    if best.is_enrolled:
+        context.say("When they have a leader, run `cluster takeover`, then `cluster remove` for each lost server.")
     return 0
 
 

@@ -108,17 +108,25 @@ class Renewal:
             )
             if failures:
                 wait_s = min(wait_s, PAUSE_S)  # the error is reported until a response arrives
+            restored = self._identity_store.trust.restored
             reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
             self.error = self._last_failure if failures else ""
             if failures:
-                await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
+                pause_s = backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0)
+                await self._pause(pause_s, restored)
+
+    async def _pause(self, seconds: float, restored: int) -> None:
+        """Sleep, but only until this machine has joined a cluster that was restored after generation `restored`."""
+        own = self._identity_store
+        await own.changed.until(lambda: own.trust.restored != restored, self._now() + seconds)
 
     async def _wait(self, wait_s: float) -> GrantReply | None:
         """As `ask`, but given up when gossip tells of a later generation: the asked server may be dead or removed."""
         replies: list[GrantReply | None] = []
         servers = [each.name for each in self._lan.members() if parse_server(each)]
+        restored = self._identity_store.trust.restored
 
         async def asked() -> None:
             replies.append(await self.ask(wait_s))
@@ -127,7 +135,8 @@ class Renewal:
             is_behind = False
             while not is_behind:
                 newest = max((generation_of(self._lan.member(name)) for name in servers), default=0)
-                is_behind = newest > self._identity_store.trust.generation
+                trust = self._identity_store.trust
+                is_behind = newest > trust.generation or trust.restored != restored
                 await sleep(PAUSE_S)
 
         await together(asked(), overtaken())

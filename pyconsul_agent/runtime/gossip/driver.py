@@ -35,7 +35,7 @@ from pyconsul_agent.serf.effects import (
     SendUser,
     SerfEffect,
 )
-from pyconsul_agent.structs.member import MemberEvent, UserEvent
+from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.effects import (
     BroadcastFinished,
@@ -320,6 +320,8 @@ class GossipDriver:
         if isinstance(event, MemberEvent):
             pool, kind, member = self._options.serf.pool, event.kind.value, event.member
             self._log.event("member_event", pool=pool, kind=kind, name=member.name, address=member.address)
+            if event.kind is MemberEventKind.JOIN:  # it has the right key now
+                self.streams.forget_wrong_key(member.address)
         else:
             self._meter.heard("events" if isinstance(event, UserEvent) else "queries", event.name)
         for subscription in self.subscriptions:

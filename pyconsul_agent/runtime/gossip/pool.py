@@ -418,6 +418,10 @@ class GossipPool:
         """The hosts whose streams could not be read for their key, recently and over `lasting_s`, and why."""
         return self._driver.streams.wrong_keys(lasting_s)
 
+    def forget_wrong_key(self, host: str) -> None:
+        """Drop a host from `wrong_keys`, until it tries again."""
+        self._driver.streams.forget_wrong_key(host)
+
     def members(self) -> list[Member]:
         """All members known, self, failed and left ones too, by name."""
         return self._driver.serf.members()

@@ -73,6 +73,10 @@ class GossipStreams:
         noted = sorted(self._wrong_keys.items())
         return {host: reason for host, (reason, first, last) in noted if last > oldest and last - first >= lasting_s}
 
+    def forget_wrong_key(self, host: str) -> None:
+        """Drop a host from `wrong_keys`, until it tries again."""
+        self._wrong_keys.pop(host, None)
+
     def _note_key(self, host: str, refusal: str) -> None:
         before = self._wrong_keys.pop(host, None)
         if refusal:

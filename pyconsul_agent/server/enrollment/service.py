@@ -28,6 +28,7 @@ from pyconsul_agent.server.enrollment.roster import Roster
 from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
+from pyconsul_agent.server.enrollment.trial import for_trial
 from pyconsul_agent.server.protocols import Endpoint, Remote
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest, Trust
@@ -108,6 +109,11 @@ class EnrollmentService:
         """Whether this is the key of any enrolled machine or holder of credentials."""
         return fingerprint in self._roster.fingerprints()
 
+    def is_client_name(self, name: str) -> bool:
+        """Whether a client is enrolled under this name."""
+        machine = self._rows.machine(name)
+        return machine is not None and machine.role == CLIENT
+
     def endpoints(self) -> list[Endpoint]:
         """See `ServerEnrollment`."""
         families = (
@@ -119,7 +125,8 @@ class EnrollmentService:
             self._backup_key,
             self._confirmation,
         )
-        return [each for family in families for each in family.endpoints()]
+        endpoints = [each for family in families for each in family.endpoints()]
+        return [*map(for_trial, endpoints)] if self._identity_store.identity.is_trial else endpoints
 
     def hosts(self) -> dict[str, str]:
         """Return the catalog's address of each enrolled machine, by its name in lower case. Empty without a leader."""

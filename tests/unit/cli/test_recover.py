@@ -117,6 +117,13 @@ def test_survivors_that_wait_for_one_that_never_comes_are_told_to_go_without_it(
     assert f"Given up: 10.0.0.3:8300 ({IDS[2]})." in out
 
 
+def test_the_next_steps_are_named_only_for_an_enrolled_server(tmp_path):
+    path = server(tmp_path, 1, term=3, index=9)
+    assert "cluster takeover" not in recover("-yes", path)[1]
+    (Path(path) / "enrollment.json").write_text("{}")
+    assert "run `cluster takeover`, then `cluster remove`" in recover("-yes", path)[1]
+
+
 def test_a_quorum_is_told_to_just_start(tmp_path):
     paths = [server(tmp_path, number, term=3, index=9) for number in (1, 2, 3)]
     code, _, err = recover("-yes", *paths)

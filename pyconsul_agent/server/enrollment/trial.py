@@ -1,0 +1,22 @@
+"""Refuses in a trial of a restore the commands whose success an operator could mistake for a change to production."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.protocols import Endpoint
+from pyconsul_agent.structs.backups import SET_BACKUP_KEY
+from pyconsul_agent.structs.enrollment import PLAN_REMOVAL, REMOVE, RETIRE, ROTATE
+
+REFUSED = (PLAN_REMOVAL, REMOVE, RETIRE, ROTATE, SET_BACKUP_KEY)
+
+
+def for_trial(endpoint: Endpoint) -> Endpoint:
+    """Return the endpoint as a trial offers it."""
+    return replace(endpoint, run=_refuse, judges=False) if endpoint.method in REFUSED else endpoint
+
+
+async def _refuse(request: object) -> NoReturn:
+    raise RPCError("this server is a trial of a restore, so this would change nothing in production: run it there")

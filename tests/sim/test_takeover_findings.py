@@ -1,0 +1,126 @@
+"""What the findings and commands say during a trial, a restore and a recovery."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.app.compose import REMOVED
+from tests.sim.enrollment_support import ROUTES, remove, simulate
+from tests.sim.takeover_support import QUIET, cut_off, leading, recover, restore
+
+
+async def reported(site, node):
+    """Return the severity of each finding at a machine, by kind and node, the gravest first."""
+    found = (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"] or ()
+    return {(each["Kind"], each["Node"]): each["Severity"] for each in found}
+
+
+@pytest.mark.heavy
+def test_a_restore_is_not_well_before_it_is_confirmed_and_every_client_has_returned():
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        running, off = await site.join(await site.token()), await site.join(await site.token())
+        archive = await site.snapshot()
+        for node in (server, off):
+            node.kill(power_loss=True)
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await asyncio.sleep(40)
+        assert (await reported(site, new))["takeover-unconfirmed", "n4"] == "warning"
+        await site.ok(f"POST {ROUTES}takeover")
+        await site.serving(running, within_s=60)
+        await remove(site, "n1")
+        await site.settled()
+        await asyncio.sleep(6)
+        assert await reported(site, new) == {("client-not-returned", "n3"): "warning"}
+        off.start()
+        await site.serving(off, within_s=60)
+        await asyncio.sleep(12)
+        assert await reported(site, new) == {}
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_client_that_waits_after_a_recovery_says_so_first_and_retired_servers_stay_out():
+    async def scenario(site):
+        first, *lost = await site.whole(**QUIET)
+        client = await site.join(await site.token())
+        for node in (first, *lost):
+            node.kill(power_loss=node in lost)
+        recover(site, first)
+        first.start()
+        await leading(site, first)
+        await asyncio.sleep(30)
+        assert next(iter(await reported(site, first))) == ("takeover-unconfirmed", client.name)
+        for node in lost:
+            await site.ok(f"POST {ROUTES}retirement", {"Subject": node.name}, at=first)
+        await site.serving(client, within_s=60)
+        for node in lost:
+            node.start()
+        await site.cluster.until("both stop", lambda: all(node.exit_codes[-1:] == [REMOVED] for node in lost), 60)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_restored_server_with_followers_reports_that_the_earlier_cluster_is_running():
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        client = await site.join(await site.token())
+        archive = await site.snapshot()
+        server.kill()
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await site.serving(client, within_s=30)
+        cut_off(site, server)
+        server.start()
+        await leading(site, server)
+        site.world.network.heal()
+        await asyncio.sleep(25)
+        assert (await reported(site, new))["takeover-contested", "n3"] == "critical"
+        server.kill()
+        await asyncio.sleep(60)
+        assert ("takeover-contested", "n3") not in await reported(site, new)
+
+    simulate(scenario)
+
+
+def test_the_restore_of_a_backup_from_the_future_warns_that_it_may_not_be_the_newest():
+    async def scenario(site):
+        server = await site.found()
+        await asyncio.sleep(5)
+        archive = await site.snapshot()
+        server.kill()
+        for behind_s, warnings in ((0, 0), (1800, 1)):
+            trial = site.add()
+            trial.host.wall_offset_s -= behind_s
+            await leading(site, restore(site, trial, archive, trial=True))
+            assert sum("may not be the newest" in line for line in site.log) == warnings
+
+    simulate(scenario)
+
+
+def test_a_trial_advises_no_removal_and_pretends_none():
+    async def scenario(site):
+        site.flags = QUIET
+        await site.found()
+        await site.join(await site.token())
+        archive, admin = await site.snapshot(), site.admin
+        trial = restore(site, site.add(), archive, trial=True)
+        await leading(site, trial)
+        await asyncio.sleep(10)
+        found = (await trial.agent.ask("GET", "/v1/status/diagnosis", token=admin)).body
+        assert b'"trial"' in found and b"server-missing" not in found
+        for method, route, subject in (
+            ("DELETE", "machines", "n1"),
+            ("POST", "retirement", "n2"),
+            ("POST", "rotation", "ca"),
+        ):
+            body = f'{{"Subject": "{subject}"}}'.encode()
+            response = await trial.agent.ask(method, f"{ROUTES}{route}", body=body, token=admin)
+            assert b"would change nothing in production" in response.body
+
+    simulate(scenario)
