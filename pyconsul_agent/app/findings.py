@@ -224,11 +224,11 @@ class Findings:
     # --- observations that take time --------------------------------------------------------------------------------
 
     async def _with_leader(self, seen: Observations) -> Observations:
-        """Call the first server and those that a client avoids, and the others unless one names a leader."""
+        """Call the first server and those that a client doubts, and the others unless one names a leader."""
         node = self._node
         servers = node.servers_to_call()
-        avoided = node.unreachable_servers() if isinstance(node, ClientNode) else ()
-        at_once = [server for server in servers if server == servers[0] or server in avoided]
+        doubted = self._doubted_servers()
+        at_once = [server for server in servers if server == servers[0] or server.name in doubted]
         leaders: dict[str, str] = {}
         errors: dict[str, str] = {}
 
@@ -252,6 +252,16 @@ class Findings:
             links = tuple(BrokenLink(seen.node, server.name, errors[server.name]) for server in unreachable)
             seen = replace(seen, broken_client_links=links)
         return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
+
+    def _doubted_servers(self) -> set[str]:
+        """Return the names of the servers that a client or the leader could not reach lately.
+
+        Any failed call can make such a server the client's first, so the client checks it before that happens.
+        """
+        if not isinstance(self._node, ClientNode):
+            return set()
+        reported = {each.node for each in self._ledger.findings if each.kind in ("server-silent", "link-broken")}
+        return reported | {server.name for server in self._node.unreachable_servers()}
 
     async def _with_tokens(self, seen: Observations) -> Observations:
         if not self._options.acl.enabled or seen.leaderless or seen.call_errors:

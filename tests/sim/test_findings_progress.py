@@ -156,6 +156,23 @@ def test_a_client_that_cannot_reach_the_server_it_uses_takes_another_and_is_name
     run(scenario)
 
 
+def test_a_client_never_turns_to_a_server_that_nobody_can_connect_to():
+    async def scenario(idle):
+        router = idle.client.agent.delegate._router
+        sick = idle.follower if router.first().name != idle.follower.name else idle.witness
+        for node in idle.oracle.members:
+            idle.network.block_port(node.host, sick.host, SERVER_PORT)
+        await asyncio.sleep(20)
+        for _ in range(3):
+            router._list.failed(router.first())
+            assert router.first().name != sick.name
+        idle.network.heal()
+        await idle.until_well()
+        assert router.unreachable == ()
+
+    run(scenario)
+
+
 def test_an_enrolled_server_that_raft_has_lost_is_missing():
     async def scenario(idle):
         gone, gone_id = idle.follower, idle.follower.agent.node_id
