@@ -118,6 +118,8 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
     merged = [
         fault for fault in merged if fault.kind not in SIGNS_OF_SILENCE or ("server-silent", fault.node) not in known
     ]
+    # A server of another cluster runs, so the advice to start it would mislead.
+    merged = [fault for fault in merged if fault.kind != "server-silent" or ("foreign-log", fault.node) not in known]
     if ("no-leader", seen.node) in known and _nobody_leads(seen):
         return _one_lack_of_leader(merged, seen)
     return merged

@@ -30,6 +30,7 @@ SECOND_CLUSTER = (
     "If this server lost its disk and was started with -init again, it has founded a second cluster. "
     "Then erase its data, and replace it with a join token of the real cluster."
 )
+UNKNOWN_CA = "certificate signed by unknown authority"
 TLS_ERRORS = ("x509: ", "tls: ")
 
 
@@ -90,6 +91,13 @@ def _gossip(seen: Observations) -> Iterator[Fault]:
 
 
 def _leader(seen: Observations) -> Iterator[Fault]:
+    is_alone = not any(peer.status is MemberStatus.ALIVE for peer in seen.peers)
+    if seen.is_enrolled and is_alone and UNKNOWN_CA in seen.leaderless:
+        summary = (
+            "The servers that it calls have another CA, so they may well have a leader. "
+            "If this lasts, check whether its data directory is from another cluster."
+        )
+        yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
     if seen.leaderless and not _key_error(seen):  # behind a wrong key the cluster may be well
         yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
 

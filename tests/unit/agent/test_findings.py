@@ -71,6 +71,14 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
         ({"join_error": "refused", "leaderless": "alone"}, "critical join-failed a, critical no-leader a"),
         ({"join_error": NO_KEY_FITS, "leaderless": "alone"}, "critical gossip-key-wrong a"),
+        (
+            {"is_enrolled": True, "leaderless": "missing is b (x509: certificate signed by unknown authority)"},
+            "critical certificate-refused a, critical no-leader a",
+        ),
+        (
+            leading(A, B, JudgedServer("c", True, silence="another log"), foreign_servers=("c",)),
+            "critical foreign-log c, warning no-failure-tolerance ",
+        ),
         ({"disk": (100 << 20, 128 << 20)}, ""),
         ({"disk": (2 << 30, 1 << 40)}, ""),
         ({"leaderless": "cut", "peers": (heard("b", 0, NO_LEADER),)}, "critical no-leader "),
