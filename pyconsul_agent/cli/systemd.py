@@ -168,7 +168,10 @@ def _words(line: str) -> list[str]:
 def call(*command: str) -> str:
     """The output of a system program. Raises Failure with its complaint."""
     try:
-        done = subprocess.run(command, input="", capture_output=True, errors="replace")  # noqa: S603 - our own words
+        # In a session of its own, so that a signal to our process group does not cut short the undoing of a change.
+        done = subprocess.run(  # noqa: S603 - our own words
+            command, input="", capture_output=True, errors="replace", start_new_session=True
+        )
     except FileNotFoundError:
         raise Failure(f"Error: {command[0]} is not in PATH: install it, or add its folder") from None
     if done.returncode:

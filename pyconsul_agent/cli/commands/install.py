@@ -193,8 +193,20 @@ def _share(path: Path) -> None:
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Within it, a hang-up or SIGTERM acts as Ctrl-C does, so that half-made changes are undone."""
-    handlers = {each: signal.signal(each, signal.default_int_handler) for each in (signal.SIGHUP, signal.SIGTERM)}
+    """Within it, a hang-up or SIGTERM acts as Ctrl-C does, so that half-made changes are undone.
+
+    Only the first signal counts, because another would interrupt the undoing. `timeout` always sends two: one to the
+    command, and one to its process group.
+    """
+    is_interrupted = False
+
+    def interrupt(number: int, frame: object) -> None:
+        nonlocal is_interrupted
+        if not is_interrupted:
+            is_interrupted = True
+            raise KeyboardInterrupt
+
+    handlers = {each: signal.signal(each, interrupt) for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)}
     try:
         yield
     finally:

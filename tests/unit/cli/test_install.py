@@ -1,7 +1,9 @@
 """`install` against a stand-in for systemd. tests/integration/test_install.py has the real one."""
 
 import os
+import signal
 import stat
+from contextlib import suppress
 
 import pytest
 
@@ -200,6 +202,21 @@ def test_a_client_token_reaches_an_enrolled_client_only_after_its_retirement(sys
     (install.DATA / "enrollment.next-key").touch()
     assert run(*JOIN)[2] == ""
     assert [files for _, files in system.starts] == [{}, {"join-token": (TOKEN, 0o640)}]
+
+
+def test_a_second_signal_does_not_interrupt_the_undoing_of_a_start(system, monkeypatch):
+    def signalled(program, verb, *more):
+        if system.starts:
+            signal.raise_signal(signal.SIGTERM)
+        return system(program, verb, *more)
+
+    system.after_start = "activating start"
+    monkeypatch.setattr(install, "call", signalled)
+    monkeypatch.setattr(systemd, "call", signalled)
+    with suppress(KeyboardInterrupt):
+        run(*JOIN)
+    assert (len(system.starts), system.state) == (1, "inactive dead")
+    assert not systemd.UNIT_FILE.exists() and not install.HANDED.exists()
 
 
 def test_a_repeated_init_makes_no_join_token(system):
