@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.recipes import whole
 from tests.support.programs import program
 from tests.support.waiting import wait_for
 
@@ -25,14 +25,13 @@ def until_stopped_as_removed(machine):
 def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobody_more(enrolled):
     server, client, token = enrolled.servers[0], enrolled.client, enrolled.application_token()
     with whole("leaked-token") as page:
-        page.write("/etc/pyconsul.d/history.hcl", *enrolled.servers)
-        enrolled.restart_servers(Recipe("rolling-restart"))
+        page.run("export", server)
+        assert "all keys" in page.run("kv keep", server)
         enrolled.production.run("services register", client)
         for key in ("web/color", "web/planted"):
             assert client.call(f"PUT /v1/kv/{key}", b"wrong", token=token).status == 200
         server.write("leaked.token", token)
 
-        page.run("export", server)
         accessor = {"ACCESSOR_ID": re.search(rf"AccessorID: +({UUID})", page.run("-self", server))[1]}
         page.run("token delete", server, accessor)
         assert client.call("PUT /v1/kv/web/color", b"again", token=token).status == 403

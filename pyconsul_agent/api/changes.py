@@ -23,7 +23,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.errors import ConsulError
 
 PATH = "/v1/changes"
-Kind = Literal["kv", "node", "service", "check", "config", "acl", "restore"]
+Kind = Literal["kv", "node", "service", "check", "config", "acl", "restore", "forget"]
 UNKNOWN = "unknown"
 """The actor of a change of which the journal does not know who made it."""
 _NARROWING = ("op", "actor", "since", "until")
@@ -32,7 +32,7 @@ _NARROWING = ("op", "actor", "since", "until")
 
 class _Selectors(TypedDict, total=False):
     kind: Kind | Sequence[Kind]
-    """Only changes of these kinds; by default all but `config` and `acl`, and `restore` only without an index."""
+    """Only changes of these kinds; by default not `config` and `acl`, nor with an index `restore` and `forget`."""
     key: str
     """Only those of this key."""
     prefix: str
@@ -201,11 +201,12 @@ def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
 
 
-def forget_values(key: str, options: Options) -> Call[list[str]]:
+def forget_values(key: str, options: Options, *, recurse: bool = False) -> Call[list[str]]:
     """The names of the servers that have not confirmed it."""
-    if not key:
+    if not (key or recurse):
         raise ValueError("a key is missing")
-    return writing("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query={"key": key})
+    query: Query = {"prefix": [key]} if recurse else {"key": key}  # in a list, an empty prefix is sent too
+    return writing("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query=query)
 
 
 def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:

@@ -59,9 +59,16 @@ def acl_object(method: str, kind: str, id: str, body: Document | None = None) ->
     return writing(method, f"/v1/acl/{kind}/{id}".removesuffix("/"), document, {}, body)
 
 
-def login_code() -> Call[Document]:
-    """A new code that logs one browser in to the web interface."""
-    return writing("POST", "/v1/internal/ui/login-code", document, {})
+def login_code(user: str) -> Call[Document]:
+    """A new code that logs one browser in to the web interface, in this person's name."""
+    return writing("POST", "/v1/internal/ui/login-code", document, {}, query={"user": user})
+
+
+def kept_values(change: Document | None) -> Call[Document]:
+    """The prefixes under which the journals keep values, after this change if there is one."""
+    if change is None:
+        return reading("/v1/changes/kept", document, {})
+    return writing("PUT", "/v1/changes/kept", document, {}, change)
 
 
 def enrollment(method: str, subject: str, body: Document | None = None) -> Call[Document]:

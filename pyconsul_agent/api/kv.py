@@ -76,7 +76,7 @@ class KV(Group[M]):
 
     @procedure
     async def history(self, key: str, *, limit: int = 100, **options: Unpack[ReadOptions]) -> list[Version]:
-        """The last `limit` versions of `key`, oldest first. Earlier values are kept under `history.kv_prefixes`."""
+        """The last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
         entry = await self._caller.perform(read_any_key(key, options))
         known = {each.index: each for each in await versions(self._caller, key, _count(limit), 0, options)}
         if entry is not None:
@@ -106,7 +106,9 @@ class KV(Group[M]):
         if version.deleted:
             return entry is None or await self._caller.perform(replace_any_key(key, present, None, 0, options))
         if version.value is None:
-            raise NotFound(f"the value of version {index} of {key!r} is not kept (see history.kv_prefixes)")
+            raise NotFound(
+                f"the value of version {index} of {key!r} is not kept by any server that responded (see `kv keep`)"
+            )
         return await self._caller.perform(replace_any_key(key, present, version.value, version.flags, options))
 
     @operation
@@ -130,9 +132,12 @@ class KV(Group[M]):
         return roll_back_tree({**position, **asked}, options)
 
     @operation
-    def forget(self, key: str, **options: Unpack[Options]) -> Call[list[str]]:
-        """Erase the values of `key` from all journals; the names of the servers that have not confirmed it."""
-        return forget_values(key, options)
+    def forget(self, key: str, *, recurse: bool = False, **options: Unpack[Options]) -> Call[list[str]]:
+        """Erase the values of `key`, or with `recurse` of all keys with this prefix, from all journals.
+
+        Returns the names of the servers that have not confirmed it.
+        """
+        return forget_values(key, options, recurse=recurse)
 
     @operation
     def put(

@@ -242,11 +242,12 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
 
 def _history(options: Options) -> HistoryConfig | None:
     history = options.history
-    prefixes = tuple(prefix.encode("utf-8", "surrogateescape") for prefix in history.kv_prefixes)
+    prefixes = tuple(prefix.encode("utf-8", "surrogateescape") for prefix in history.kv_prefixes or ())
     config = HistoryConfig(
         max_age_s=history.max_age,
         max_bytes=history.max_bytes,
         kv_prefixes=prefixes,
+        sets_kv_prefixes=history.kv_prefixes is not None,
         max_value_bytes=history.max_value_bytes,
     )
     return config if history.enabled else None

@@ -88,6 +88,7 @@ EXAMPLES = {
     "kv get": "app/color",
     "kv history": "-diff app/color",
     "kv import": "-dry-run @app.json",
+    "kv keep": "app/ web/",
     "kv put": "app/color blue",
     "kv rollback": "app/color 4711",
     "leave": "",

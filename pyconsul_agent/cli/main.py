@@ -156,6 +156,7 @@ COMMANDS: dict[str, Entry] = {
     "kv get": Entry("Retrieves or lists data from the KV store", "kv:GET"),
     "kv history": Entry("Shows the versions of a key", "history:KV_HISTORY"),
     "kv import": Entry("Imports a tree stored as JSON to the KV store", "kv_import:IMPORT"),
+    "kv keep": Entry("Shows or sets which earlier values the servers keep", "kv_keep:KEEP"),
     "kv put": Entry("Sets or updates data in the KV store", "kv:PUT"),
     "kv rollback": Entry("Writes an earlier version of a key or a tree again", "history:KV_ROLLBACK"),
     "leave": Entry("Gracefully leaves the Consul cluster and shuts down", "membership:LEAVE"),

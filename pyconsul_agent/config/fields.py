@@ -80,6 +80,11 @@ def texts(default: tuple[str, ...] = (), **more: Unpack[FieldOptions]) -> tuple[
     return _option("texts", default, more)  # type: ignore[no-any-return]
 
 
+def optional_texts(**more: Unpack[FieldOptions]) -> tuple[str, ...] | None:
+    """A list of strings that is None unless it is set."""
+    return _option("texts", None, more)  # type: ignore[no-any-return]
+
+
 def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
     """A map of strings."""
     return _option("text_map", EMPTY, more)  # type: ignore[no-any-return]

@@ -22,6 +22,7 @@ from pyconsul_agent.config.fields import (
     integer,
     number,
     optional_integer,
+    optional_texts,
     secret,
     section,
     text,
@@ -343,7 +344,7 @@ class History(Record, kw_only=True):
     max_age: float = duration(72 * HOUR_S)
     max_bytes: int = integer(128 * 1024 * 1024)
     max_value_bytes: int = integer(0)
-    kv_prefixes: tuple[str, ...] = texts()
+    kv_prefixes: tuple[str, ...] | None = optional_texts()
 
 
 class EnrollmentOptions(Record, kw_only=True):

@@ -23,6 +23,8 @@ class HistoryConfig(Record, kw_only=True):
     max_age_s: float
     max_bytes: int
     kv_prefixes: tuple[bytes, ...] = ()
+    sets_kv_prefixes: bool = False
+    """Whether the configuration has that key, even as an empty list."""
     max_value_bytes: int = 0
     """0: as many as `max_bytes`."""
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.record import Record
+from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl, Family
 from pyconsul_agent.server.blocking import Blocking, Waits
 from pyconsul_agent.server.connect_switch import ConnectSwitch
@@ -21,6 +22,7 @@ from pyconsul_agent.server.endpoints.health import Health
 from pyconsul_agent.server.endpoints.history import History
 from pyconsul_agent.server.endpoints.intention import Intentions
 from pyconsul_agent.server.endpoints.internal import Internal
+from pyconsul_agent.server.endpoints.kept_values import KeptValuesSetting
 from pyconsul_agent.server.endpoints.key_expiry import ExpiringKeys
 from pyconsul_agent.server.endpoints.keyring import Keyrings
 from pyconsul_agent.server.endpoints.kvs import KeyValues
@@ -37,6 +39,7 @@ from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.endpoints.usage import UsageOperator
 from pyconsul_agent.server.endpoints.virtual_ip import ManualIPs
 from pyconsul_agent.server.forward import Forwarder
+from pyconsul_agent.server.history.peers import PeerJournals
 from pyconsul_agent.server.leader.entry_replication import EntryReplication
 from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.server_health import ServerState
@@ -88,6 +91,7 @@ def offered(
     catalog = Catalog(store, raft, blocking, near, datacenters.names, gate)
     keys = KeyValues(store, raft, blocking, now, ready=consistency.ready)
     lists = config.acl is not None and config.acl.key_list_policy
+    history = _history(core, blocking, consistency, lists=lists)
     families: Sequence[Family] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
@@ -95,11 +99,8 @@ def offered(
         Health(store, blocking, near),
         keys,
         ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _servers_without(core, KEY_EXPIRY), lists=lists),
-        History(
-            core.history, store, raft, blocking, log, last_index=lambda: raft.last_index, settled=lambda: raft.settled,
-            servers=lambda: _server_names(core), applied=lambda: raft.applied_index, prove=consistency.prove,
-            own_id=config.raft_server.id, lists=lists,
-        ),
+        history,
+        KeptValuesSetting(store, raft, blocking, config.history, log, history.unconfirmed_prefixes),
         Sessions(
             store, raft, blocking, timers,
             now=now, uuid=env.uuid, ttl_min_s=config.session_ttl_min_s, introduce=introduce, prove=consistency.prove,
@@ -134,6 +135,30 @@ def offered(
         replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication, gate)
     endpoints = [endpoint for family in families for endpoint in family.endpoints()]
     return ServerMethods(endpoints, coordinates, federation, connect, replication)
+
+
+def _history(core: Core, blocking: Blocking, consistency: Consistency, *, lists: bool) -> History:
+    raft, own_id = core.raft, core.config.raft_server.id
+
+    def other_servers() -> list[ServerInfo]:
+        servers = core.datacenters.servers_in(core.config.datacenter)
+        return [server for server in servers if server.is_ours and server.id != own_id]
+
+    return History(
+        core.history,
+        core.store,
+        raft,
+        blocking,
+        core.log,
+        PeerJournals(core.pool, other_servers),
+        last_index=lambda: raft.last_index,
+        settled=lambda: raft.settled,
+        servers=lambda: _server_names(core),
+        applied=lambda: raft.applied_index,
+        prove=consistency.prove,
+        own_id=own_id,
+        lists=lists,
+    )
 
 
 def _server_names(core: Core) -> dict[str, str]:

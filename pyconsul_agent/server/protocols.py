@@ -155,6 +155,9 @@ class ServerEnrollment(Protocol):
     def server_names(self) -> Iterable[str]:
         """Return the names of the enrolled servers, except those that are being removed."""
 
+    def is_founding(self) -> bool:
+        """Return whether this server founds the cluster, and has not yet established it."""
+
     async def establish(self) -> None:
         """What a new leader writes before it answers."""
 

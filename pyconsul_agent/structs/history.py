@@ -6,10 +6,12 @@ from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 from pyconsul_agent.structs.slices import HoldsRows, HoldsValue
 
-KINDS = ("kv", "node", "service", "check", "config", "acl", "restore")
+KINDS = ("kv", "node", "service", "check", "config", "acl", "restore", "forget")
 UNKNOWN, HIDDEN = "unknown", "hidden"
 """Actors that are not told."""
 LIMIT_DEFAULT, LIMIT_MAX = 1000, 10_000
+FROM_COMMAND, FROM_DEFAULT, FROM_CONFIGURATION = "command", "default", "configuration"
+"""Where the prefixes come from under which a server keeps values."""
 
 
 class Change(GoStruct, HoldsValue):
@@ -134,7 +136,7 @@ class RollbackReply(GoStruct, HoldsRows):
 
 
 class ForgetRequest(WriteRequest):
-    """Asks all journals to erase the values of a key."""
+    """Asks all journals to erase the values of a key, or in `History.ForgetTree` of all keys with this prefix."""
 
     datacenter: str = wire("Datacenter", default="")
     key: bytes = wire("Key", default=b"")
@@ -145,6 +147,25 @@ class ForgetReply(GoStruct):
 
     index: int = wire("Index", default=0)
     pending: tuple[str, ...] | None = wire("Pending", default=None)
+
+
+class KeepRequest(WriteRequest):
+    """Sets the prefixes under which all journals keep values. `reset` leaves that to each server's configuration."""
+
+    datacenter: str = wire("Datacenter", default="")
+    prefixes: tuple[bytes, ...] | None = wire("Prefixes", default=None)
+    reset: bool = wire("Reset", default=False)
+    erase: bool = wire("Erase", default=False)
+    """Whether values that are kept now may be erased."""
+
+
+class KeptPrefixes(QueryMeta):
+    """The prefixes under which values are kept. If `would_erase` has any, a change was refused because of them."""
+
+    prefixes: tuple[bytes, ...] | None = wire("Prefixes", default=None)
+    source: str = wire("Source", default="")
+    pending: tuple[str, ...] | None = wire("Pending", default=None)
+    would_erase: tuple[bytes, ...] | None = wire("WouldErase", default=None)
 
 
 class JournalHeadRequest(WriteRequest):

@@ -12,7 +12,9 @@ OURS = "pyconsul"
 ABILITIES = "pyconsul_can"
 """The tag in which a server lists, with commas, what it can do that 0.3.0 cannot. Lists of members never show it."""
 KEY_EXPIRY = "expiry"
-SERVER_ABILITIES = (KEY_EXPIRY,)
+HISTORY_PREFIXES = "prefixes"
+"""Its journal follows the cluster's setting of kept prefixes, and can forget a prefix."""
+SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES)
 
 
 class MemberStatus(enum.IntEnum):

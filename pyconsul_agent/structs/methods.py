@@ -46,6 +46,8 @@ from pyconsul_agent.structs.history import (
     IndexedChanges,
     JournalHead,
     JournalHeadRequest,
+    KeepRequest,
+    KeptPrefixes,
     RollbackReply,
     RollbackRequest,
 )
@@ -224,9 +226,12 @@ HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, I
 HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes)
 HISTORY_CHANGES = Method("History.Changes", ChangesRequest, IndexedChanges, is_ours=True)
 HISTORY_FORGET = Method("History.Forget", ForgetRequest, ForgetReply, write=True, is_ours=True)
+HISTORY_FORGET_TREE = Method("History.ForgetTree", ForgetRequest, ForgetReply, write=True, is_ours=True)
+HISTORY_KEEP = Method("History.Keep", KeepRequest, KeptPrefixes, write=True, is_ours=True)
+HISTORY_KEPT = Method("History.Kept", DCSpecificRequest, KeptPrefixes, is_ours=True)
 HISTORY_HEAD = Method("History.Head", JournalHeadRequest, JournalHead, where=Where.LOCAL)
 HISTORY_ROLLBACK = Method("History.Rollback", RollbackRequest, RollbackReply, write=True, is_ours=True)
-"""These four are ours."""
+"""All methods of `History` are ours."""
 INTENTION_APPLY = Method("Intention.Apply", IntentionRequest, str, where=Where.PRIMARY, write=True)
 INTENTION_CHECK = Method("Intention.Check", IntentionQueryRequest, IntentionQueryCheckResponse)
 INTENTION_GET = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)

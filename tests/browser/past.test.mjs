@@ -104,7 +104,7 @@ browse("a key whose values are not kept says so", async (page) => {
   await page.getByLabel("Value of unkept").fill("other");
   await save(page);
   await page.getByText("value not kept").waitFor();
-  await page.getByText("history.kv_prefixes").waitFor();
+  await page.getByText("pyconsul kv keep").first().waitFor();
 });
 
 browse("a check that flaps is marked, in the timelines of its service and its node", async (page) => {

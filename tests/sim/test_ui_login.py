@@ -65,3 +65,13 @@ def test_certificates_are_those_that_living_machines_hold():
         assert await site.ok(f"GET {PREFIX}certificates") == {"n1": held["n1"]}
 
     simulate(scenario)
+
+
+def test_a_login_names_the_person():
+    async def scenario(site):
+        await site.serving(await site.found())
+        assert (await site.said(f"POST {PREFIX}login-code?user=a%0Ab"))[0] == 400
+        code = (await site.ok(f"POST {PREFIX}login-code?user=ops"))["Code"]
+        assert json.loads((await login(site, code))[1])["Description"] == "ops (login by pyconsul ui)"
+
+    simulate(scenario)

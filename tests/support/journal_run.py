@@ -28,6 +28,8 @@ from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
 from pyconsul_agent.sim.world import World
 from tests.support.checkers.changes import Replica, Row, States, check_forgotten, check_refused
 
+FOLLOWED_KINDS = "kind=kv&kind=node&kind=service&kind=check"
+"""What a reader with an index gets. Rows of restores and of forgetting are no changes of the state."""
 FAULTS = (("kill", 4), ("power", 4), ("power_all", 2), ("stop", 1), ("isolate", 3), ("halves", 2), ("wall", 1))
 SPAN_S = 15.0
 CATCH_UP_S = 120.0
@@ -228,7 +230,9 @@ class JournalRun:
         node.start()
         await cluster.until("server4 has caught up", lambda: node.running and node.raft.has_caught_up, CATCH_UP_S)
         await asyncio.sleep(5.0)
-        page = json.loads((await self._surely("GET", "/v1/changes?stale&values&limit=10000", node=node)).body)
+        page = json.loads(
+            (await self._surely("GET", f"/v1/changes?stale&values&limit=10000&{FOLLOWED_KINDS}", node=node)).body
+        )
         check_forgotten(page["Changes"], lambda row: row["Index"] <= seen["Index"])
         present = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
         if page["History"] != present["History"]:
@@ -308,7 +312,7 @@ class JournalRun:
         if not await self._forget_once():
             raise Unmet("a calm cluster does not confirm that it forgets")
         oldest_s = make_env(self._world, node.host).clock.wall_ns() / 1e9 - self._max_age_s
-        whole = await self._ask("GET", "/v1/changes?stale&values&limit=10000", node=node)
+        whole = await self._ask("GET", f"/v1/changes?stale&values&limit=10000&{FOLLOWED_KINDS}", node=node)
         if whole.status != 200:
             raise Unmet(f"the journal of {node.name} cannot be read: {whole}")
         page = json.loads(whole.body)

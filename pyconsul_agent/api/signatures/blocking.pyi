@@ -37,7 +37,7 @@ class BlockingKV(KV[Blocking]):
     def keys(self, prefix: str='', *, separator: str='', limit: int | None=None, after: str='', **options: Unpack[ReadOptions]) -> list[str]:
         """The names that begin with `prefix`; with a `separator` only up to its next occurrence, as folders."""
     def history(self, key: str, *, limit: int=100, **options: Unpack[ReadOptions]) -> list[Version]:
-        """The last `limit` versions of `key`, oldest first. Earlier values are kept under `history.kv_prefixes`."""
+        """The last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
     def rollback(self, key: str, index: int, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
         """Make `key` what its version `index` was, as a new version. Raises NotFound if that is not kept.
 
@@ -48,8 +48,10 @@ class BlockingKV(KV[Blocking]):
 
         `cas` is the `index` of a dry run's plan. The result is false, with a `reason`, if it is refused. Raises
         ChangesGone."""
-    def forget(self, key: str, **options: Unpack[Options]) -> list[str]:
-        """Erase the values of `key` from all journals; the names of the servers that have not confirmed it."""
+    def forget(self, key: str, *, recurse: bool=False, **options: Unpack[Options]) -> list[str]:
+        """Erase the values of `key`, or with `recurse` of all keys with this prefix, from all journals.
+
+        Returns the names of the servers that have not confirmed it."""
     def put(self, key: str, value: str | bytes, *, cas: int | None=None, flags: int=0, expire_after: Duration | None=None, **options: Unpack[Options]) -> bool:
         """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not.
 

@@ -23,6 +23,7 @@ from pyconsul_agent.api.changes import (
 )
 from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.errors import ChangesGone, LockConflict, RequestFailed
+from pyconsul_agent.cli.actors import ActorNames
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.diffs import difference, preview, printable
 from pyconsul_agent.cli.flags import Flag
@@ -38,7 +39,13 @@ TEXT_CHARACTERS = 100
 UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
 OUTCOME_UNKNOWN = "\nIt may have been carried out all the same"
 _KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
-_WORDS = {"create": "created", "update": "changed", "delete": "deleted", "restore": "restored"}
+_WORDS = {
+    "create": "created",
+    "update": "changed",
+    "delete": "deleted",
+    "restore": "restored",
+    "forget": "earlier values forgotten",
+}
 
 Run = Callable[[Context, Sequence[str]], int]
 
@@ -81,11 +88,13 @@ def _json(row: Change | Version | ConfigVersion) -> str:
 
 def show_changes(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """The newest changes, and with -follow those that come."""
-    options = _selectors(context)
+    options, names = _selectors(context), ActorNames(consul)
+    options["actor"] = names.find(options["actor"])
     found, as_json = _newest_changes(context, consul, options), _is_json(context)
     with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in found)
     with_actors |= context.on("actors")
-    rows = [(*HEAD[:5], *("Actor",) * with_actors, HEAD[5]), *(_fields(change, with_actors) for change in found)]
+    actors = names if with_actors and not as_json else None
+    rows = [(*HEAD[:5], *("Actor",) * with_actors, HEAD[5]), *(_fields(change, actors) for change in found)]
     if as_json:
         context.out.writelines(f"{_json(change)}\n" for change in found)
     elif found:
@@ -98,7 +107,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
         context.out.flush()
         try:
             for change in consul.watch_changes(found.index, **(options | {"history": found.history})):
-                line = "  ".join(map(str.ljust, _fields(change, with_actors), widths)).rstrip()
+                line = "  ".join(map(str.ljust, _fields(change, actors), widths)).rstrip()
                 context.say(_json(change) if as_json else line)
                 context.out.flush()
         except KeyboardInterrupt:
@@ -107,13 +116,12 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
 
 
 def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOptions) -> Changes:
-    """Read the selected changes. Without -kind, restores are among them."""
-    limit, kinds = context.number("limit"), options["kind"]
-    if kinds and not context.several("kind"):
+    """Read the selected changes. Without -kind, restores and `kv forget` are among them."""
+    limit = context.number("limit")
+    if not context.several("kind"):
+        kinds: Sequence[Kind] = (*cast("Sequence[Kind]", options["kind"] or ("kv",)), "restore", "forget")
         try:
-            return consul.changes(
-                limit=limit, newest=True, **(options | {"kind": (*cast("Sequence[Kind]", kinds), "restore")})
-            )
+            return consul.changes(limit=limit, newest=True, **(options | {"kind": kinds}))
         except RequestFailed as error:
             if "unknown kind" not in str(error):  # the response of an agent of 0.3.0
                 raise
@@ -165,7 +173,7 @@ def _is_json(context: Context) -> bool:
     return context.text("format") == "json"
 
 
-def _fields(change: Change, with_actor: bool) -> tuple[str, ...]:
+def _fields(change: Change, actors: ActorNames | None) -> tuple[str, ...]:
     name = change.key or change.check_id or change.service_id or "-"
     if change.service_name and change.service_name != name:
         name += f" ({change.service_name})"
@@ -174,7 +182,8 @@ def _fields(change: Change, with_actor: bool) -> tuple[str, ...]:
     head = (str(change.index), _when(change.time), change.kind, change.node or "-", name)
     details = [*map(_field, change.fields), *([_short(change.output)] if change.output.strip() else [])]
     what = _what(change) + (f": {'; '.join(details)}" if details else "")
-    return tuple(map(printable, (*head, *(change.actor,) * with_actor, what)))
+    actor = () if actors is None else (actors.of_change(change),)
+    return tuple(map(printable, (*head, *actor, what)))
 
 
 def _short(text: str) -> str:
@@ -219,23 +228,54 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
         return context.complain(f"Error! No key exists at, and the journal has no version of: {key}")
     if _is_json(context):
         context.out.writelines(f"{_json(version)}\n" for version in versions)
-    elif context.on("diff"):
-        _show_differences(context, versions)
+        return 0
+    names = ActorNames(consul)
+    if context.on("diff"):
+        _show_differences(context, versions, names)
     else:
-        rows = [(str(each.index), _when(each.time), str(each.flags), _value(each)) for each in versions]
-        context.say(columnize([("Index", "Time", "Flags", "Value"), *rows]))
+        _show_table(context, versions, names)
+    for change in _last_forgetting(context, consul, key):
+        by = f" by {printable(names.of(change.actor))}" if _is_known(change.actor) else ""
+        context.say(f"Values before index {change.index} were forgotten at {_when(change.time)}{by}")
     return 0
+
+
+def _is_known(actor: str) -> bool:
+    return actor not in (UNKNOWN, "hidden")
+
+
+def _show_table(context: Context, versions: Sequence[Version], names: ActorNames) -> None:
+    """Print one line per version. The column of actors is left out if none is known."""
+    rows = [["Index", "Time", "Actor", "Flags", "Value"]]
+    rows += (
+        [str(each.index), _when(each.time), printable(names.of(each.actor)), str(each.flags), _value(each)]
+        for each in versions
+    )
+    if not any(_is_known(each.actor) for each in versions):
+        rows = [row[:2] + row[3:] for row in rows]
+    context.say(columnize(rows))
+
+
+def _last_forgetting(context: Context, consul: BlockingClient, key: str) -> Sequence[Change]:
+    """Return the newest `kv forget` that covered a key, if there is one."""
+    try:
+        return consul.changes(kind="forget", key=key, newest=True, limit=1, stale=context.on("stale")).changes
+    except RequestFailed as error:
+        if "unknown kind" not in str(error):  # the response of an agent of 0.3.0
+            raise
+        return ()
 
 
 def _value(version: Version) -> str:
     return "(deleted)" if version.deleted else "(not kept)" if version.value is None else preview(version.value)
 
 
-def _show_differences(context: Context, versions: Sequence[Version]) -> None:
+def _show_differences(context: Context, versions: Sequence[Version], names: ActorNames) -> None:
     before = b""
     for version in versions:
         note = f"  {_value(version)}" if version.value is None else ""
-        context.say(f"=== {version.index}  {_when(version.time)}  flags {version.flags}{note}")
+        actor = f"  {printable(names.of(version.actor))}" if _is_known(version.actor) else ""
+        context.say(f"=== {version.index}  {_when(version.time)}{actor}  flags {version.flags}{note}")
         context.out.writelines(f"{line}\n" for line in (() if note else difference(before, version.value or b"")))
         before = version.value or b""
 
@@ -281,15 +321,16 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
 
 
 def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """Erase the values of a key from all journals."""
+    """Erase the values of a key or a tree from all journals."""
     key = arguments[0].removeprefix("/")
-    if pending := consul.kv.forget(key):
+    if pending := consul.kv.forget(key, recurse=context.on("recurse")):
         context.err.write(
             f"Not confirmed by: {', '.join(pending)}. A server that is down, has left or has a full disk erases the "
             "values when it works again; for one of an earlier release, repeat this after its upgrade\n"
         )
         return 2
-    context.say(f"Success! No journal has earlier values of {key}. The raft log and snapshots may: see the manual")
+    what = f"keys under {key or '/'}" if context.on("recurse") else key
+    context.say(f"Success! No journal has earlier values of {what}. The raft log and snapshots may: see the manual")
     return 0
 
 
@@ -309,13 +350,13 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
     versions = consul.config.history(kind, name, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
         return context.complain(f"Error! The journal has no version of {kind}/{name}")
-    before = b""
+    before, names = b"", ActorNames(consul)
     for version in versions:
         if _is_json(context):
             context.say(_json(version))
             continue
         note = "  (deleted)" if version.deleted else "  (not kept)" if version.entry is None else ""
-        context.say(f"=== {version.index}  {_when(version.time)}  {version.actor}{note}")
+        context.say(f"=== {version.index}  {_when(version.time)}  {printable(names.of(version.actor))}{note}")
         shown = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
         text = f"{json.dumps(shown, indent=2)}\n".encode() if shown else b""
         context.out.writelines(f"{line}\n" for line in (() if note else difference(before, text)))
@@ -340,14 +381,18 @@ HISTORY = Command(
     "Shows the latest changes, oldest first: of nodes, services and checks, or with -actor or a time of all kinds.",
     _asking(show_changes),
     (
-        Flag("actor", "string", "Only changes by the token with this AccessorID, by a duty of the leader, or unknown."),
+        Flag(
+            "actor",
+            "string",
+            "Only changes by the token with this description or AccessorID, by a duty of the leader, or unknown.",
+        ),
         Flag("actors", "bool", "Show the column of actors also where no token is among them."),
         Flag("follow", "bool", "Go on, and show changes as they come."),
         _FORMAT,
         Flag(
             "kind",
             "strings",
-            "Only changes of this kind: node, service, check, kv, config, acl or restore. Repeatable.",
+            "Only changes of this kind: node, service, check, kv, config, acl, restore or forget. Repeatable.",
         ),
         Flag("limit", "uint", "How many changes, at most 10000.", 50),
         Flag("name", "string", "Only config entries and ACL objects with this name or ID."),
@@ -363,7 +408,7 @@ HISTORY = Command(
 )
 KV_HISTORY = Command(
     "consul kv history [options] KEY",
-    "Shows the versions of a key, oldest first. Servers keep earlier values under history.kv_prefixes.",
+    "Shows the versions of a key, oldest first. `kv keep` sets which earlier values the servers keep.",
     _asking(show_versions, "KEY"),
     (
         Flag("diff", "bool", "Show what each version changed."),
@@ -395,7 +440,7 @@ KV_FORGET = Command(
     "Erases the earlier values of a key from the journals of all servers. Overwrite or delete the key first. "
     "Exits with 2 if a server has not confirmed it.",
     _asking(forget, "KEY"),
-    (),
+    (Flag("recurse", "bool", "KEY is a prefix."),),
     groups="CS",
 )
 CONFIG_HISTORY = Command(

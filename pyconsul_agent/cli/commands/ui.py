@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
@@ -12,6 +13,7 @@ from pyconsul_agent.api.calls import Call
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR
 from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.recovery_token import clients
 
@@ -30,7 +32,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             raise Failure("Error: a browser cannot open a Unix socket: give -http-addr with a host and a port")
         path = f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
         address = api.url(Call("GET", quote(path), bytes, {}))
-        answer = api.reply(command_calls.login_code())
+        answer = api.reply(command_calls.login_code(_person(context)))
         if answer.status == 404:
             context.say(address)
             context.err.write("This address logs nobody in: only enrolled agents make login codes.\n")
@@ -41,6 +43,19 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     context.say(f"{address}#login={made['Code']}")
     context.err.write(f"It logs one browser in as an administrator, within {made['TTL'] // 60} minutes.\n")
     return 0
+
+
+def _person(context: Context) -> str:
+    """Return the name of the person who runs this command, also under sudo."""
+    names = (
+        context.environ.get(variable, "") for variable in ("SUDO_USER", "DOAS_USER", "LOGNAME", "USER", "USERNAME")
+    )
+    if name := context.text("user") or next(filter(None, names), ""):
+        return name
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # the user ID has no name, as in many containers
+        return ""
 
 
 def _accepted(context: Context) -> tuple[API, Any]:
@@ -57,6 +72,6 @@ UI = Command(
     "Prints an address of the web interface that logs one browser in. It holds a code that works once and for a few "
     "minutes, which the page exchanges for a management token that expires.",
     run,
-    (DATA_DIR,),
+    (DATA_DIR, Flag("user", "string", "The name that the history shows for this login. Default: your login name.")),
     groups="C",
 )

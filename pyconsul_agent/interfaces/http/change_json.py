@@ -43,7 +43,7 @@ def change_json(change: Change, style: Style) -> Ordered:
         _add_key(shown, change, style.values)
     elif change.kind == "config":
         _add_config_entry(shown, change, style)
-    elif change.kind in ("acl", "restore"):
+    elif change.kind in ("acl", "restore", "forget"):
         shown.update(Type=change.type, ID=change.id, Name=change.name)
     else:
         _add_catalog(shown, change)

@@ -12,14 +12,14 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
 from pyconsul_agent.interfaces.http.change_json import Style, change_json, plan_json
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
 from pyconsul_agent.interfaces.http.params import Defaults, limit_of, meta_headers, read_fields, refuse_namespaces
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.pipeline import status_of
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, duration
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoStruct, duration, wire
 from pyconsul_agent.structs.history import (
     KINDS,
     LIMIT_MAX,
@@ -27,10 +27,20 @@ from pyconsul_agent.structs.history import (
     ChangesRequest,
     ForgetRequest,
     IndexedChanges,
+    KeepRequest,
+    KeptPrefixes,
     RollbackReply,
     RollbackRequest,
 )
-from pyconsul_agent.structs.methods import HISTORY_CHANGES, HISTORY_FORGET, HISTORY_ROLLBACK
+from pyconsul_agent.structs.methods import (
+    HISTORY_CHANGES,
+    HISTORY_FORGET,
+    HISTORY_FORGET_TREE,
+    HISTORY_KEEP,
+    HISTORY_KEPT,
+    HISTORY_ROLLBACK,
+)
+from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.structs.slices import LARGE, SLICE, batches, rows_in
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -44,6 +54,7 @@ REST_ROWS = 1000
 FEW_ROWS = 16
 """Are rendered without waiting for a turn."""
 NO_JOURNAL = "the server that answers keeps no journal: it is one of Consul, or of an earlier release"
+OLD_LEADER = "the leader runs Consul or an older pyconsul"
 NO_SUCH_EVENT = "the change that Last-Event-ID names is not among those that this token and query select"
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 MARK_BYTES = 8
@@ -54,6 +65,14 @@ SECONDS_MAX = 2**33
 
 Form = Callable[[IndexedChanges, Style], bytes]
 """Renders a reply."""
+
+
+class KeepBody(GoStruct):
+    """The body of `PUT /v1/changes/kept`."""
+
+    prefixes: tuple[str, ...] | None = wire("Prefixes", default=None)
+    reset: bool = wire("Reset", default=False)
+    erase: bool = wire("Erase", default=False)
 
 
 class Changes(ServerHandlers):
@@ -69,6 +88,11 @@ class Changes(ServerHandlers):
         return [
             Route("/v1/changes", (("GET", self.get),), access, blocking=True),
             Route("/v1/changes/forget", (("PUT", self.forget),), by_servers("key:write")),
+            Route(
+                "/v1/changes/kept",
+                (("GET", self.kept), ("PUT", self.keep)),
+                by_servers("operator:read, operator:write"),
+            ),
             Route("/v1/changes/rollback", (("PUT", self.rollback),), by_servers("key:write on the whole prefix")),
         ]
 
@@ -94,15 +118,43 @@ class Changes(ServerHandlers):
         return self._json(plan_json(reply, _is_on(request, "values")), request, status=409 if reply.refusal else 200)
 
     async def forget(self, request: Request) -> Response:
-        """Erase the values of a key from all journals."""
-        _refuse_others(request, "key")
-        if not (key := _raw(request.query.get("key"))):
+        """Erase the values of a key, or of all keys with a prefix, from all journals."""
+        _refuse_others(request, "key", "prefix")
+        is_tree = "prefix" in request.query
+        if is_tree and "key" in request.query:
+            raise bad_request("give key or prefix, not both")
+        key = _raw(request.query.get("prefix" if is_tree else "key"))
+        if not (key or is_tree):
             raise bad_request("key is missing")
+        method = HISTORY_FORGET_TREE if is_tree else HISTORY_FORGET
         try:
-            reply = await self._caller.call(HISTORY_FORGET, ForgetRequest(key=key, **self._write_fields(request)))
+            reply = await self._caller.call(method, ForgetRequest(key=key, **self._write_fields(request)))
         except UnknownMethod:
             raise HTTPError(501, "nothing was erased: the leader is a Consul, or of an earlier release") from None
         return self._json(Ordered(Index=reply.index, Pending=reply.pending or ()), request)
+
+    async def kept(self, request: Request) -> Response:
+        """The prefixes under which the journals keep the values of keys."""
+        asked = DCSpecificRequest(**self._read_fields(request))
+        try:
+            reply = await read(self._caller, HISTORY_KEPT, asked, error_headers=False)
+        except UnknownMethod:
+            raise HTTPError(501, OLD_LEADER) from None
+        return self._json(_kept_json(reply), request)
+
+    async def keep(self, request: Request) -> Response:
+        """Replace these prefixes for all servers."""
+        _refuse_others(request)
+        body = decoded(request, KeepBody)
+        if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
+            raise bad_request("the body must have either Prefixes or Reset")
+        prefixes = tuple(map(_raw, body.prefixes or ()))
+        asked = KeepRequest(prefixes=prefixes, reset=body.reset, erase=body.erase, **self._write_fields(request))
+        try:
+            reply = await self._caller.call(HISTORY_KEEP, asked)
+        except UnknownMethod:
+            raise HTTPError(501, OLD_LEADER) from None
+        return self._json(_kept_json(reply), request, status=409 if reply.would_erase else 200)
 
     async def get(self, request: Request) -> Response:
         """What changed in keys, the catalog, config entries and ACLs after an index."""
@@ -155,7 +207,7 @@ class Changes(ServerHandlers):
             raise bad_request("key is empty")
         if (key or prefix) and (query.get("service") or query.get("node")):
             raise bad_request("key and prefix select keys, service and node the catalog: no change is both")
-        if kinds and (key or prefix) and "kv" not in kinds:
+        if kinds and (key or prefix) and not {"kv", "forget"} & {*kinds}:
             raise bad_request("key and prefix select changes of the kind kv, which is not asked for")
         if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
             raise bad_request("service and node select the catalog: no change of these kinds has them")
@@ -247,6 +299,18 @@ class Changes(ServerHandlers):
 
 def _raw(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
+
+
+def _kept_json(reply: KeptPrefixes) -> Ordered:
+    def texts(prefixes: tuple[bytes, ...] | None) -> list[str]:
+        return [prefix.decode("utf-8", "surrogateescape") for prefix in prefixes or ()]
+
+    return Ordered(
+        Prefixes=texts(reply.prefixes),
+        Source=reply.source,
+        Pending=reply.pending or (),
+        WouldErase=texts(reply.would_erase),
+    )
 
 
 def _refuse_repeated(request: Request, names: tuple[str, ...]) -> None:

@@ -13,6 +13,7 @@ from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenPolicyLink
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.acl_methods import TOKEN_SET
@@ -23,6 +24,7 @@ PREFIX = "/v1/internal/ui/"
 CODE_TTL_S = 300
 CODES_MAX = 64
 CODE_BYTES_MAX = 256
+PERSON_CHARACTERS_MAX = 128
 LOGIN_TOKEN = ACLToken(
     description="Login by pyconsul ui",
     policies=(ACLTokenPolicyLink(id=MANAGEMENT_POLICY.id),),
@@ -48,8 +50,8 @@ class EnrolledUI(ServerHandlers):
         self._uuid = uuid
         self._monotonic = monotonic
         self._certificate_ends = certificate_ends
-        self._codes: BoundedCache[bytes, tuple[float, str]] = BoundedCache(CODES_MAX)
-        """By the hash of a code: when it ends, and the secret of its maker."""
+        self._codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(CODES_MAX)
+        """By the hash of a code: when it expires, the secret of its maker, and the name of the person."""
 
     def routes(self) -> list[Route]:
         return [
@@ -64,23 +66,25 @@ class EnrolledUI(ServerHandlers):
 
     async def make_code(self, request: Request) -> Response:
         """On an enrolled agent: a `Code` for one login at this agent, good for `TTL` seconds."""
+        person = request.query.get("user")
+        if len(person) > PERSON_CHARACTERS_MAX or not person.isprintable():
+            raise HTTPError(400, f"user must be at most {PERSON_CHARACTERS_MAX} printable characters")
         code = self._uuid()
         ends = self._monotonic() + CODE_TTL_S
-        self._codes.put(sha256(code.encode()).digest(), (ends, token_of(request, self._defaults)))
+        self._codes.put(sha256(code.encode()).digest(), (ends, token_of(request, self._defaults), person))
         return self._json({"Code": code, "TTL": CODE_TTL_S}, request)
 
     async def login(self, request: Request) -> Response:
         """On an enrolled agent: exchange the code in the body for a management token that lasts 8 hours."""
         digest = sha256(request.body).digest()
-        ends, maker = self._codes.pop(digest, (None, ""))
+        ends, maker, person = self._codes.pop(digest, (None, "", ""))
         if ends is None or ends <= self._monotonic():
             raise HTTPError(403, "This login address is used up or has expired: `pyconsul ui` prints a new one.")
-        asked = ACLTokenSetRequest(
-            datacenter=self._defaults.datacenter, acl_token=LOGIN_TOKEN, create=True, token=maker
-        )
+        token = replace(LOGIN_TOKEN, description=f"{person} (login by pyconsul ui)") if person else LOGIN_TOKEN
+        asked = ACLTokenSetRequest(datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker)
         try:
             made = await self._caller.call(TOKEN_SET, asked)
         except NoLeader:  # no token was made
-            self._codes.put(digest, (ends, maker))
+            self._codes.put(digest, (ends, maker, person))
             raise
         return self._json(made, request)

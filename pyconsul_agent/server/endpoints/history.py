@@ -12,6 +12,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.proposals import acting_as, current_actor
+from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.dispatch import RESTORING
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
@@ -19,7 +20,9 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.server.history.pages import Page, Reader
+from pyconsul_agent.server.history.peers import PeerJournals, lacks_value, merged, nobody_has
 from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
+from pyconsul_agent.server.history.rows import forget_tree_note
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state.store import Store
@@ -37,6 +40,7 @@ from pyconsul_agent.structs.history import (
     RollbackReply,
     RollbackRequest,
 )
+from pyconsul_agent.structs.member import HISTORY_PREFIXES
 from pyconsul_agent.structs.requests import TxnRequest
 
 DISABLED = "the server keeps no journal (history.enabled is false)"
@@ -62,6 +66,7 @@ class History:
         proposer: Proposer,
         blocking: Blocking,
         log: Log,
+        peers: PeerJournals,
         *,
         last_index: Callable[[], int],
         applied: Callable[[], int],
@@ -78,6 +83,7 @@ class History:
         self._proposer = proposer
         self._blocking = blocking
         self._log = log
+        self._peers = peers
         self._last_index = last_index
         self._applied = applied
         self._settled = settled
@@ -91,6 +97,7 @@ class History:
         return [
             Endpoint(methods.HISTORY_CHANGES, self.changes, judges=True),
             Endpoint(methods.HISTORY_FORGET, self.forget),
+            Endpoint(methods.HISTORY_FORGET_TREE, self.forget_tree),
             Endpoint(methods.HISTORY_HEAD, self.head),
             Endpoint(methods.HISTORY_ROLLBACK, self.rollback),
         ]
@@ -98,7 +105,36 @@ class History:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     async def changes(self, request: ChangesRequest, *, who: ResolvedToken) -> IndexedChanges:
-        """The changes behind an index; waits for one if the request says so."""
+        """Return the selected changes. The leader asks the other servers for rows or values that it lacks."""
+        reply = await self._own_changes(request, who)
+        if request.allow_stale or not self._peers.others() or not self._others_may_know_more(request, reply):
+            return reply
+        responses = await self._peers.read_all(request, self._applied() if reply.gone else reply.index)
+        # A server of an earlier release ignores some selectors.
+        pages = [page for page in responses.pages if page.knows_actors]
+        if not reply.gone:
+            return merged([reply, *pages])
+        return merged(pages) if pages else replace(reply, gone=nobody_has(reply.gone, responses.silent))
+
+    def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
+        if self._parts is None:
+            return not request.follows  # another server would have to wait in place of this one
+        journal, changes = self._parts[0], reply.changes or ()
+        if reply.gone:
+            return reply.gone != OTHER_HISTORY and request.after <= reply.index
+        is_full_of_recent = request.newest and reply.more and changes[0].index > journal.complete_after
+        if not request.follows and journal.is_young and not is_full_of_recent:
+            return True
+        # A follower of changes makes many requests, so it is spared the search for values that are not kept here.
+        prefixes = journal.values.prefixes if request.follows else (b"",)
+        recent = (each for each in changes if each.time_ns >= journal.oldest_ns and each.key.startswith(prefixes))
+        return request.values and any(map(lacks_value, recent))
+
+    def _with_others(self, reason: str, silent: list[str]) -> str:
+        return nobody_has(reason, silent) if self._peers.others() and reason != OTHER_HISTORY else reason
+
+    async def _own_changes(self, request: ChangesRequest, who: ResolvedToken) -> IndexedChanges:
+        """The changes behind an index in this server's journal; waits for one if the request says so."""
         if self._parts is None:
             return self._blocking.finish(IndexedChanges(gone=DISABLED, disabled=True))
         journal, reader = self._parts
@@ -170,33 +206,11 @@ class History:
 
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
         """Make a tree what it was, by one transaction that compares the index of each key."""
-        if self._parts is None:
-            return RollbackReply(gone=DISABLED)
-        journal, plan = self._parts[0], Plan()
         await self._prove()
         # The plan is of this moment: what is written while the journal is read makes the transaction fail.
-        keys, index, generation = self._store.tables.kvs.frozen(), journal.head, self._store.generation
-        gone = await self._collect(plan, request, index)
-        if self._store.generation != generation or not self._settled():
-            raise RPCError(RESTORING)
-        if gone:
-            return RollbackReply(index=index, history=journal.terms.history_at(index), gone=gone)
-        if plan.refusal or request.planned_at > index or 0 < request.planned_at < plan.last_index:
-            return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE)
-        reply, ops = plan.against(keys, index)
-        if reply.refusal or request.dry_run:
-            return reply
-        if ops:
-            body = TxnRequest(datacenter=request.datacenter, ops=ops)
-            if (await propose(self._proposer, CommandType.TXN, body, prefix=APPLY_FAILED)).errors:
-                return replace(reply, refusal=WRITTEN_SINCE)
-        return replace(reply, done=True)
-
-    async def _collect(self, plan: Plan, request: RollbackRequest, through: int) -> str:
-        """Give the plan all changes under the prefix; why not, if some are gone."""
-        assert self._parts is not None
-        journal, reader = self._parts
+        keys, index, generation = self._store.tables.kvs.frozen(), self._applied(), self._store.generation
         asked = ChangesRequest(
+            token=request.token,
             follows=True,
             after=request.index,
             history=request.history,
@@ -204,9 +218,67 @@ class History:
             prefix=request.prefix,
             values=True,
         )
+        own = Plan()
+        gone = await self._collect(own, asked, index)
+        plan, silent = await self._completed(None if gone else own, asked, index)
+        if self._store.generation != generation or not self._settled():
+            raise RPCError(RESTORING)
+        if plan is None:
+            history = "" if self._parts is None else self._parts[0].terms.history_at(index)
+            return RollbackReply(index=index, history=history, gone=self._with_others(gone, silent))
+        if plan.refusal or request.planned_at > index or 0 < request.planned_at < plan.last_index:
+            return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE)
+        reply, ops = plan.against(keys, index)
+        if reply.missing:
+            return replace(reply, refusal=self._with_others(reply.refusal, silent))
+        if request.dry_run:
+            return reply
+        if ops:
+            body = TxnRequest(datacenter=request.datacenter, ops=ops)
+            if (await propose(self._proposer, CommandType.TXN, body, prefix=APPLY_FAILED)).errors:
+                return replace(reply, refusal=WRITTEN_SINCE)
+        return replace(reply, done=True)
+
+    async def _completed(self, plan: Plan | None, asked: ChangesRequest, through: int) -> tuple[Plan | None, list[str]]:
+        """Get what this server's plan lacks from the others. Also return the names of those that did not respond."""
+        silent = []
+        for server in self._peers.others():
+            if plan is not None and (plan.refusal or not plan.lacks_values):
+                break
+            try:
+                other = await self._plan_of(server, asked, through)
+            except ConsulError:
+                silent.append(server.name)
+                continue
+            if plan is None:
+                plan = other
+            elif other is not None:
+                plan.complete_from(other)
+        return plan, silent
+
+    async def _plan_of(self, server: ServerInfo, asked: ChangesRequest, through: int) -> Plan | None:
+        """Return the plan from another server's journal, or None if that lacks changes. Raises ConsulError."""
+        plan = Plan()
+        while not plan.refusal:
+            page = await self._peers.read(server, asked, through)
+            if page.gone:
+                return None
+            plan.add(page.changes or ())
+            if page.index >= through and not page.rest:
+                break
+            if (page.index, page.rest) == (asked.after, asked.rest):
+                raise RPCError("the server's journal does not advance")
+            asked = replace(asked, after=page.index, history=page.history, rest=page.rest)
+        return plan
+
+    async def _collect(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
+        """Give the plan all changes under the prefix; why not, if some are gone."""
+        if self._parts is None:
+            return DISABLED
+        journal, reader = self._parts
         if reason := self._not_of_this_log(journal, asked):
             return reason
-        selection, after, rest = self._selection(journal, asked, MANAGE), request.index, b""
+        selection, after, rest = self._selection(journal, asked, MANAGE), asked.after, b""
         while (rest or after < through) and not plan.refusal:
             page = Page(replace(asked, rest=rest), selection)
             if not await reader.forward(page, after - bool(rest), after if rest else through):
@@ -227,12 +299,32 @@ class History:
             await propose(
                 self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
             )
-        index, servers = self._applied(), self._servers()
+        index = self._applied()
         self._log.info("the journal forgets values", key=request.key.decode(errors="replace"), actor=actor or UNKNOWN)
-        asked = JournalHeadRequest(token=request.token, erased_through=index)
+        return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
+
+    async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
+        """As `forget`, for all keys with a prefix."""
+        actor = current_actor()
+        with acting_as(forget_tree_note(actor, request.key)):
+            await propose(
+                self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
+            )
+        index, prefix = self._applied(), request.key.decode(errors="replace")
+        self._log.info("the journal forgets values", prefix=prefix, actor=actor or UNKNOWN)
+        return ForgetReply(index=index, pending=await self.unconfirmed_prefixes(request.token))
+
+    async def unconfirmed_prefixes(self, token: str) -> tuple[str, ...]:
+        """As `_unconfirmed`, for a command about prefixes. A server of 0.3.0 ignores that, but would confirm it."""
+        older = {server.name for server in self._peers.others() if HISTORY_PREFIXES not in server.abilities}
+        return tuple(sorted(older.union(await self._unconfirmed(token))))
+
+    async def _unconfirmed(self, token: str) -> tuple[str, ...]:
+        """Wait until the servers have erased what was asked so far, and return the names of those that have not."""
+        servers, asked = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied())
         confirmed = await asyncio.gather(*(self._confirms(server_id, asked) for server_id in servers))
         pending = (name for name, has_erased in zip(servers.values(), confirmed, strict=True) if not has_erased)
-        return ForgetReply(index=index, pending=tuple(sorted(pending)))
+        return tuple(sorted(pending))
 
     async def _confirms(self, server_id: str, asked: JournalHeadRequest) -> bool:
         if server_id == self._own_id:

@@ -177,6 +177,10 @@ class EnrollmentService:
         """See `ServerEnrollment`."""
         return await self._backups.save_before_restore()
 
+    def is_founding(self) -> bool:
+        """See `ServerEnrollment`."""
+        return self._identity_store.identity.founding
+
     async def establish(self) -> None:
         """See `ServerEnrollment`."""
         async with self._roll.changing():

@@ -2,7 +2,8 @@
 
 A segment's name says behind which index it begins, when, and its format. It ends where the next one begins, so a start
 reads only the last. Beside it lies its index. The file `prefixes` says under which prefixes the segments may hold
-values; `terms` and `floors` are those of `metadata`.
+values; `terms` and `floors` are those of `metadata`. `setting` is a copy of the cluster's setting, which a start needs
+before the state is loaded.
 
 The file `gaps` lists the indexes at which a snapshot replaced the state. The file of the segment before a gap ends one
 index early. Without that list, as in an earlier release, the segment counts as damaged, so no reader crosses the gap.
@@ -22,12 +23,13 @@ from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
 from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
-from pyconsul_agent.server.history.metadata import Term
+from pyconsul_agent.server.history.metadata import Term, is_forgotten
 from pyconsul_agent.server.history.rows import Keeps, Row
 
 T = TypeVar("T")
 
 PREFIXES_FILE, TERMS_FILE, FLOORS_FILE, GAPS_FILE = "prefixes", "terms", "floors", "gaps"
+SETTING_FILE = "setting"
 INDEX_SUFFIX = ".index"
 FORMAT = 2
 _NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
@@ -180,6 +182,10 @@ class Folder:
         """The segments, oldest first, and what `save` was given."""
         return await self._do(self._load)
 
+    async def load_setting(self) -> Sequence[Any]:
+        """Return what `save_setting` was given, or nothing."""
+        return await self._do(partial(self._saved, SETTING_FILE))
+
     def _load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
         segments = self._listed()
         gaps = self._saved(GAPS_FILE)
@@ -237,6 +243,10 @@ class Folder:
         """Durably."""
         for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
             await self._do(partial(self._note, name, blocks.sealed(value)))
+
+    async def save_setting(self, index: int, text: str) -> None:
+        """Store the cluster's setting durably, with the index at which it was set."""
+        await self._do(partial(self._note, SETTING_FILE, blocks.sealed((index, text))))
 
     async def save_gaps(self, indexes: Sequence[int]) -> None:
         """Store the gaps durably. Comes before the write that ends a segment at one."""
@@ -303,6 +313,14 @@ class Folder:
     async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
         """The values of these keys, up to the index of each."""
         await self._do(partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten]))
+
+    async def erase_prefixes(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
+        """Erase the values of the keys with these prefixes, up to the index of each."""
+
+        def keeps(index: int, key: bytes) -> bool:
+            return not is_forgotten(forgotten, index, key)
+
+        await self._do(partial(self._scrub, segment, keeps, [*forgotten]))
 
     async def erase_keys(self, segment: Segment, through: int) -> None:
         """Erase the values of all keys up to this index."""

@@ -18,16 +18,20 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import HistoryConfig
+from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES
 from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
 from pyconsul_agent.server.history.lookup import Wanted
 from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms
 from pyconsul_agent.server.history.rows import (
+    FORGET_TREE_NOTE,
     RESTORE_NOTE,
     ROW_BYTES,
     Commit,
     Row,
+    forgot,
     key_set,
+    read_forget_tree_note,
     restored,
     size_of,
     without_values,
@@ -51,6 +55,8 @@ NEAR_ROWS = 1024
 SEGMENTS_PER_READ = 64
 FORGOTTEN_MAX = 4096
 """Keys whose values wait to be erased. Beyond it the disk has failed, and the journal begins anew."""
+FORGOTTEN_PREFIXES_MAX = 64
+"""Prefixes whose values wait to be erased. Beyond it, the values of all keys are erased."""
 UNWRITTEN_GAPS_MAX = 16
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
 SEGMENT_BYTES = MIB
@@ -101,6 +107,9 @@ class Journal:
         agreed: AgreedTime | None = None,
     ) -> None:  # fmt: skip
         self.values = KeptValues(config.kv_prefixes)
+        self.setting: setting.Setting | None = None
+        """The cluster's setting of kept prefixes, as last seen. It outlasts a restore of a state that has none."""
+        self._unsaved_settings: list[tuple[int, setting.Setting]] = []
         self.terms = Terms()
         self.trouble = ""
         """Why the journal cannot be written; empty while it can."""
@@ -157,6 +166,9 @@ class Journal:
         try:
             self._segments, terms, floors = await self._folder.load()
             self.terms = Terms(terms)
+            if saved := await self._folder.load_setting():
+                self.setting = setting.decode(saved[1])
+                self.values.change(self.setting.effective(self._config).prefixes, saved[0])
             self.values.take_up(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, and begins anew", error=str(error))
@@ -178,6 +190,10 @@ class Journal:
             self._begin_anew(0, OTHER_LOG)
             self.terms.unknown_from(0)
             self.values.take_up({})
+        if self.values.changed_at > last_index:  # the setting is from another log
+            self.setting = None
+            self._unsaved_settings.append((0, setting.Setting()))
+            self.values.change(self._config.kv_prefixes, 0)
         self._running = True
         self._due.set()
         self._tasks.start(self._keep(), "journal")
@@ -197,9 +213,35 @@ class Journal:
             self._judge_replayed(entry.index)
         if forgets:
             self._forget(forgets, entry.index)
-        if actor.startswith(RESTORE_NOTE) and entry.index > self._known:
-            self._tail.append(row := restored(entry.index, self._time_ns(), actor))
+            self._add_row(forgot(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
+        if actor.startswith((RESTORE_NOTE, FORGET_TREE_NOTE)):
+            self._apply_note(entry.index, actor)
+
+    def _apply_note(self, index: int, note: str) -> None:
+        if note.startswith(RESTORE_NOTE):
+            self._add_row(restored(index, self._time_ns(), note))
+            return
+        actor, prefix = read_forget_tree_note(note)
+        self.values.forgotten_prefixes[prefix] = index
+        if len(self.values.forgotten_prefixes) > FORGOTTEN_PREFIXES_MAX:
+            self.values.forgotten_prefixes, self.values.forgotten_through = {}, index
+        self._tail = without_values(self._tail, self.values.allows)
+        self._add_row(forgot(index, self._time_ns(), prefix, actor, is_prefix=True))
+        self._write_now()
+
+    def _add_row(self, row: Row) -> None:
+        if row[0] > self._known:
+            self._tail.append(row)
             self._grew(size_of(row))
+
+    def _follow_setting(self, index: int, text: str) -> None:
+        """Keep the prefixes of the cluster's setting after `index`, and erase the values outside them."""
+        self.setting = setting.decode(text)
+        self._unsaved_settings.append((index, self.setting))
+        self.values.change(self.setting.effective(self._config).prefixes, index)
+        self._tail = without_values(self._tail, self.values.allows)
+        self._replays = True  # the next entry works out which prefixes are recorded
+        self._write_now()
 
     def _judge_replayed(self, index: int) -> None:
         """Raft's log has values that no journal kept, or that all have forgotten."""
@@ -243,6 +285,9 @@ class Journal:
 
     def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
         """Any other commit."""
+        row = setting.stored(self._store.tables)
+        if row is not None and row.modify_index == index > self.values.changed_at:
+            self._follow_setting(index, row.value)
         if index > self._known:
             room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
@@ -271,6 +316,11 @@ class Journal:
             self._leave_gap(index, missed_entries)
         elif index > self._known:
             self._begin_anew(index, NOT_SEEN)
+        row = setting.stored(self._store.tables)
+        if row is not None and (not at_start or row.modify_index > self.values.changed_at):
+            self._follow_setting(index, row.value)
+        elif not at_start:  # the log may have gone back, and its next setting must not pass for a replayed one
+            self.values.changed_at = min(self.values.changed_at, index)
 
     def _leave_gap(self, index: int, missed_entries: bool) -> None:
         """Keep the earlier rows, unless the log goes back, as it does when a restore was never committed."""
@@ -326,6 +376,11 @@ class Journal:
         return REPLACED if self.has_gap else self.why
 
     @property
+    def is_young(self) -> bool:
+        """Whether it lacks changes for another reason than its limits, so that another server may have them."""
+        return self.complete_after > 0 and self.why_incomplete != FULL and self.complete_since_ns > self.oldest_ns
+
+    @property
     def since_ns(self) -> int:
         """The time from which on it has rows."""
         if self._segments:
@@ -363,7 +418,8 @@ class Journal:
     def has_erased(self, index: int) -> bool:
         """Whether the files are without the values that the entries up to `index` forget."""
         is_waiting = bool(self._dropped) or any(at <= index for at in self.values.forgotten.values())
-        is_waiting |= self.values.forgotten_through > 0
+        is_waiting |= self.values.forgotten_through > 0 or bool(self._unsaved_settings)
+        is_waiting |= any(at <= index for at in self.values.forgotten_prefixes.values())
         return not index or (self.applied() >= index and not is_waiting)
 
     def tail(self, after: int, through: int) -> list[Row]:
@@ -467,6 +523,8 @@ class Journal:
         if isinstance(error, SegmentLost):
             self.damaged(error.segment)
             self.terms.is_saved = self.values.is_saved = self._scrubbed = False  # their files may be gone, too
+            if self.setting is not None and not self._unsaved_settings:
+                self._unsaved_settings.append((self.values.changed_at, self.setting))
         elif not self.trouble:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
         self.trouble, self._sync = str(error), True
@@ -502,7 +560,13 @@ class Journal:
         made them only as long as the segments end before it.
         """
         terms, values = self.terms, self.values
-        while values.forgotten or values.forgotten_through or not (terms.is_saved and values.is_saved):
+        while self._unsaved_settings or values.has_unerased or not (terms.is_saved and values.is_saved):
+            while self._unsaved_settings:
+                index, changed = self._unsaved_settings[0]
+                await self._folder.save_setting(index, changed.encode())
+                await self._folder.keep_only(list(self._segments), changed.effective(self._config).prefixes)
+                await self._remove_dropped()
+                del self._unsaved_settings[0]
             saved = terms.all, values.floors
             if not (terms.is_saved and values.is_saved):
                 await self._folder.save(*saved)
@@ -512,6 +576,11 @@ class Journal:
                     await self._folder.erase(segment, forgotten)
                 await self._remove_dropped()
                 values.forgotten = dict(values.forgotten.items() - forgotten.items())
+            if prefixes := dict(values.forgotten_prefixes):
+                for segment in list(self._segments):
+                    await self._folder.erase_prefixes(segment, prefixes)
+                await self._remove_dropped()
+                values.forgotten_prefixes = dict(values.forgotten_prefixes.items() - prefixes.items())
             if through := values.forgotten_through:
                 for segment in list(self._segments):
                     await self._folder.erase_keys(segment, through)

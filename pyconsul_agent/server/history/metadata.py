@@ -85,6 +85,20 @@ class KeptValues:
         """For keys the index up to which their values are still to be erased from files."""
         self.forgotten_through = 0
         """The index up to which the values of all keys are still to be erased from files."""
+        self.forgotten_prefixes: dict[bytes, int] = {}
+        """As `forgotten`, for all keys with a prefix."""
+        self.changed_at = 0
+        """The index at which the cluster's setting last changed `prefixes`."""
+
+    @property
+    def has_unerased(self) -> bool:
+        """Whether the files may still have forgotten values."""
+        return bool(self.forgotten or self.forgotten_through or self.forgotten_prefixes)
+
+    def change(self, prefixes: tuple[bytes, ...], index: int) -> None:
+        """Keep other prefixes after `index`."""
+        self.prefixes, self.changed_at, self.is_saved = prefixes, index, False
+        self.take_up(self.floors)
 
     def take_up(self, floors: Mapping[bytes, int]) -> None:
         """Those of the last run, as far as their prefixes are still kept."""
@@ -96,7 +110,7 @@ class KeptValues:
     def begin_behind(self, index: int) -> None:
         """The cluster's log ended there when this server met it: new prefixes are kept from then on."""
         if new := [prefix for prefix in self.prefixes if prefix not in self.floors]:
-            self.floors = self.floors | dict.fromkeys(new, index)
+            self.floors = self.floors | dict.fromkeys(new, max(index, self.changed_at))
             self.is_saved = False
 
     def recorded_at(self, index: int) -> tuple[bytes, ...]:
@@ -105,4 +119,11 @@ class KeptValues:
 
     def allows(self, index: int, key: bytes) -> bool:
         """Whether the values of a recorded change may be there."""
+        if self.forgotten_prefixes and is_forgotten(self.forgotten_prefixes, index, key):
+            return False
         return key.startswith(self.prefixes) and index > max(self.forgotten.get(key, 0), self.forgotten_through)
+
+
+def is_forgotten(prefixes: Mapping[bytes, int], index: int, key: bytes) -> bool:
+    """Return whether a change is under one of the prefixes, and not after the index at which that was forgotten."""
+    return any(index <= through and key.startswith(prefix) for prefix, through in prefixes.items())

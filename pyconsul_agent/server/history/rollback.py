@@ -16,7 +16,7 @@ BYTES_MAX = 4 * 1024 * 1024
 TOO_MANY = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
 TOO_LARGE = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
 WRITTEN_SINCE = "a key under the prefix was written after the plan was made"
-NOT_KEPT = "the earlier values of some keys are not kept (see history.kv_prefixes, max_age and max_value_bytes)"
+NOT_KEPT = "the earlier values of some keys are not kept (see `kv keep`, history.max_age and max_value_bytes)"
 
 
 class Plan:
@@ -42,6 +42,20 @@ class Plan:
                 )  # fmt: skip
                 self._bytes += len(change.key) + len(change.previous_value or b"")
         self.refusal = TOO_MANY if len(self._first) > KEYS_MAX else TOO_LARGE if self._bytes > BYTES_MAX else ""
+
+    @property
+    def lacks_values(self) -> bool:
+        """Whether it does not know what some key was."""
+        return any(not (first.is_new or first.previous_index) for first in self._first.values())
+
+    def complete_from(self, other: Plan) -> None:
+        """Take the earlier values that only another server's plan for the same changes has."""
+        for key, first in other._first.items():
+            if key in self._first and (first.is_new or first.previous_index) and not self._first[key].previous_index:
+                self._first[key] = first
+                self._bytes += len(first.previous_value or b"")
+        if self._bytes > BYTES_MAX or other.refusal:
+            self.refusal = other.refusal or TOO_LARGE
 
     def against(self, keys: Table[DirEntry], index: int) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
         """The steps from `keys`, which are as of `index`, and operations that fail if a key is no longer so."""

@@ -10,7 +10,8 @@ since 1970) and form:
                           node and service name as they are compared,
                           action, output, fields, and for a check of a node the services on it
     CONFIG, ACL           deleted, type, name, ID, action, fields, entry or None, previous (index, entry) or None
-    RESTORE               as CONFIG, with the snapshot's ID as its name, so that earlier releases can index it
+    RESTORE               as CONFIG, with the snapshot's ID as its name, so that earlier releases can index it.
+                          Also `kv forget`, with the action FORGET, the type "key" or "prefix", and that as its name
 
 and end with the actor, which is empty if it is not known. Rows of the first format lack it, and what stands on the last
 line of their form.
@@ -48,6 +49,8 @@ KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL, RESTORE = 1, 2, 4, 8, 
 KEYS = KEY_SET | KEYS_DELETED
 CATALOG = NODE | SERVICE | CHECK
 FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL, "restore": RESTORE}
+FORGET = "forget"
+"""A kind of changes that shares the form RESTORE, because a set of forms is one byte."""
 
 KEYS_PER_ROW = 256
 ROW_BYTES = 160
@@ -56,6 +59,7 @@ KEY_BYTES = VERSION_BYTES = 48
 OUTPUT_CHARACTERS = 1024
 SNAPSHOT_ID_CHARACTERS = 64
 RESTORE_NOTE = "restore:"
+FORGET_TREE_NOTE = "forget-tree:"
 
 _TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
 _TABLES |= dict.fromkeys(fields.ACL_TYPES, ACL)
@@ -227,6 +231,23 @@ def restored(index: int, time_ns: int, note: str) -> Row:
     """Return the row of an entry with a `restore_note`."""
     actor, _, snapshot_id = note.removeprefix(RESTORE_NOTE).partition(" ")
     return index, time_ns, RESTORE, False, "snapshot", snapshot_id, "", "restore", b"", None, None, actor
+
+
+def forget_tree_note(actor: str, prefix: bytes) -> str:
+    """Return the note of the empty transaction that forgets a prefix. It takes the place of the entry's actor."""
+    return f"{FORGET_TREE_NOTE}{actor} {prefix.hex()}"
+
+
+def read_forget_tree_note(note: str) -> tuple[str, bytes]:
+    """Return the actor and the prefix of a `forget_tree_note`."""
+    actor, _, prefix = note.removeprefix(FORGET_TREE_NOTE).rpartition(" ")
+    return actor, bytes.fromhex(prefix)
+
+
+def forgot(index: int, time_ns: int, key: bytes, actor: str, *, is_prefix: bool) -> Row:
+    """Return the row that says who erased the values of a key or a prefix."""
+    scope, name = "prefix" if is_prefix else "key", key.decode("utf-8", "surrogateescape")
+    return index, time_ns, RESTORE, False, scope, name, "", FORGET, b"", None, None, actor
 
 
 def key_action(row: Row) -> str:

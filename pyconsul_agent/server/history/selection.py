@@ -19,6 +19,7 @@ from pyconsul_agent.server.history.rows import (
     CATALOG,
     CHECK,
     CONFIG,
+    FORGET,
     FORMS,
     KEY_SET,
     KEYS,
@@ -66,9 +67,9 @@ class Selection:
         """Whether a change was passed over only because its actor is not known."""
         self.forms = KEYS | CATALOG if request.follows else KEYS | CATALOG | RESTORE
         if request.kinds:
-            self.forms = sum({FORMS.get(kind, 0) for kind in request.kinds})
+            self.forms = sum({RESTORE if kind == FORGET else FORMS.get(kind, 0) for kind in request.kinds})
         for is_asked, forms in (
-            (request.key or request.prefix, KEYS),
+            (request.key or request.prefix, KEYS | RESTORE if FORGET in (request.kinds or ()) else KEYS),
             (request.node, CATALOG),
             (request.service, SERVICE | CHECK),
             (request.type or request.name, CONFIG | ACL),
@@ -183,6 +184,9 @@ class Selection:
                     deleted=row[3], node=row[4], service_id=row[5], service_name=row[6], check_id=row[7], status=row[8],
                     previous_status=row[9], output=row[13], fields=row[14], **self._head(row, _KINDS[form], row[12]),
                 )  # fmt: skip
+        elif form == RESTORE and row[7] == FORGET:
+            if self._means_forget(row):
+                yield Change(type=row[4], name=row[5], **self._head(row, FORGET, FORGET))
         elif self._means_named(row):
             yield self._named(row)
 
@@ -214,11 +218,24 @@ class Selection:
                 return False
         return rights.node_read(node) and (not (service or row[2] == SERVICE) or rights.service_read(service))
 
+    def _means_forget(self, row: Row) -> bool:
+        request, key = self._request, raw(row[5])
+        if request.kinds and FORGET not in request.kinds:
+            return False
+        covers_request = row[4] == "prefix" and (request.key or request.prefix).startswith(key)
+        return self._means(key) or (self._may_read(key) and covers_request)
+
     def _means_named(self, row: Row) -> bool:
         kind, name, id_ = row[4:7]
+        if row[2] == RESTORE and not self._means_restores():
+            return False
         if self._request.type not in ("", kind) or self._name not in (b"", fold(name), fold(id_)):
             return False
         return row[2] != CONFIG or reads_config_entry(self._rights, kind, name)
+
+    def _means_restores(self) -> bool:
+        request = self._request
+        return "restore" in (request.kinds or ("restore",)) and not (request.key or request.prefix)
 
     def _named(self, row: Row) -> Change:
         entry, previous = row[9:11] if row[1] >= self.oldest_ns else (None, None)

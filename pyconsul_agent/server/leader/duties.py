@@ -13,6 +13,7 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.kept_values import establish_setting
 from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
 from pyconsul_agent.server.leader.entries import establish_entries
 from pyconsul_agent.server.leader.features import Features
@@ -93,6 +94,7 @@ def make_leader_loop(
         establish=(
             features.establish,
             *access.establish,
+            partial(establish_setting, store, raft, core.history.journal, enrolling),
             *([enrolling.establish] if enrolling else []),
             *InitialWrites(store, raft, config, log, servers, connect.is_on).steps(),
             connect.establish,

@@ -80,7 +80,7 @@ def test_what_is_not_kept_is_said_so_and_not_written(agent):
     old, new = agent.kv.history("secret")
     assert (old.value, new.value) == (None, b"new")
     assert "(not kept)" in run(agent, "kv", "history", "secret")[1]
-    assert "is not kept (see history.kv_prefixes)" in run(agent, "kv", "rollback", "secret", old.index)[2]
+    assert "is not kept by any server" in run(agent, "kv", "rollback", "secret", old.index)[2]
     for index in (0, 1, 10**9, 2**64 - 1):
         with pytest.raises(NotFound, match="no version"):
             agent.kv.rollback("secret", index)

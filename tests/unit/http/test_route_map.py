@@ -5,7 +5,7 @@ import importlib.util
 from pathlib import Path
 
 OURS = {"/v1/status/diagnosis", "/v1/changes", "/v1/changes/forget", "/v1/changes/rollback", "/v1/health/external"}
-OURS |= {"/v1/kv-expiry/"}
+OURS |= {"/v1/kv-expiry/", "/v1/changes/kept"}
 OURS |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
 OURS |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
 OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}

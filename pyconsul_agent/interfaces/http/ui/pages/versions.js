@@ -20,7 +20,7 @@ import { notice } from "../parts/notice.js";
 
 const VERSIONS_MAX = 20;
 /** Of a deletion. Only the servers know their prefixes. */
-export const UNLESS_KEPT = "This can be taken back only if the servers' history.kv_prefixes cover it.";
+export const UNLESS_KEPT = "This can be taken back only if the servers keep its values (see pyconsul kv keep).";
 
 /**
  * @param {import("../core/page.js").Page} page
@@ -57,9 +57,9 @@ export function watchVersions(page, key, entry) {
           { class: "soft" },
           reachWords(source, !versions.length),
           versions.some((version) => version.Op === "set" && !version.HasValue) && [
-            " Values are kept only for keys under ",
-            h("code", null, "history.kv_prefixes"),
-            ", until they are too old or forgotten.",
+            " Values are kept only for the keys that ",
+            h("code", null, "pyconsul kv keep"),
+            " shows, until they are too old or forgotten.",
           ],
         ),
         (hasEarlier || source.data?.More) &&

@@ -28,8 +28,13 @@ export function momentLink(at) {
   return h("a", { class: "moment", href: toHistory({ at: new Date(at).toISOString() }) }, timeView(at));
 }
 
-/** “by deploy”, which leads to all that this token wrote; nothing if it is not known. @param {Change} change */
-export function actorView({ Actor = "unknown" }) {
+/**
+ * “by deploy”, which leads to all that this token wrote; nothing if it is not known.
+ * An agent reports a check's result with a token whose owner did not cause it, so that token is not shown.
+ * @param {Change} change
+ */
+export function actorView({ Actor = "unknown", Kind, Action, Status, PreviousStatus }) {
+  if (Kind === "check" && Action === "update" && Status !== PreviousStatus && !Actor.startsWith("leader:")) return "";
   const name = actorName(Actor);
   const shown = isToken(Actor) ? h("a", { href: toHistory({ actor: Actor }), title: Actor }, name) : name;
   return name && h("span", { class: "soft actor" }, "by ", shown);

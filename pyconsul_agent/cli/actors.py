@@ -1,0 +1,58 @@
+"""Translates between the actors of the journal and names that people can read."""
+
+from __future__ import annotations
+
+from pyconsul_agent.api.acl import UUID
+from pyconsul_agent.api.changes import UNKNOWN, Change
+from pyconsul_agent.api.client import BlockingClient
+from pyconsul_agent.api.errors import APIError
+
+LOOKUPS_MAX = 200
+"""Further tokens are shown by their AccessorID."""
+SHORT_ID_CHARACTERS = 8
+DELETED_TOKENS_MAX = 10_000
+CHECK_RESULT = "(check result)"
+
+
+class ActorNames:
+    """Names tokens by their description, which the journal knows even after a token is deleted."""
+
+    def __init__(self, consul: BlockingClient) -> None:
+        self._consul = consul
+        self._names: dict[str, str] = {}
+
+    def of_change(self, change: Change) -> str:
+        """Return who caused a change. An agent reports a check's result with a token whose owner did not cause it."""
+        is_result = change.kind == "check" and change.action == "update" and change.status != change.previous_status
+        return CHECK_RESULT if is_result and UUID.fullmatch(change.actor) else self.of(change.actor)
+
+    def of(self, actor: str) -> str:
+        """Return a token's description with the start of its AccessorID. Other actors are readable as they are."""
+        if UUID.fullmatch(actor) and actor not in self._names and len(self._names) < LOOKUPS_MAX:
+            description = " ".join(self._description(actor).split())
+            self._names[actor] = f"{description} ({actor[:SHORT_ID_CHARACTERS]})" if description else actor
+        return self._names.get(actor, actor)
+
+    def _description(self, accessor: str) -> str:
+        try:
+            if (token := self._consul.acl.token(accessor)) is not None:
+                return token.description
+            rows = self._consul.changes(kind="acl", name=accessor, newest=True, limit=1).changes
+        except APIError:  # the name is a convenience: the AccessorID is shown instead
+            return ""
+        return f"{rows[0].name}, deleted" if rows and rows[0].name else ""
+
+    def find(self, text: str) -> str:
+        """Return the actor for a description, or for the start of an AccessorID. Raises ValueError and ConsulError."""
+        if not text or text == UNKNOWN or text.startswith(("leader:", "acl:", "agent:")) or UUID.fullmatch(text):
+            return text
+        known = {token.accessor: token.description for token in self._consul.acl.tokens()}
+        deleted = self._consul.changes(kind="acl", type="token", op="delete", newest=True, limit=DELETED_TOKENS_MAX)
+        known |= {change.id: change.name for change in deleted}
+        is_id = len(text) >= SHORT_ID_CHARACTERS
+        found = sorted(each for each, name in known.items() if name == text or (is_id and each.startswith(text)))
+        if not found:
+            raise ValueError(f"no token has this description or AccessorID: {text}")
+        if len(found) > 1:
+            raise ValueError(f"{len(found)} tokens match {text}; give one AccessorID: {', '.join(found[:10])}")
+        return found[0]

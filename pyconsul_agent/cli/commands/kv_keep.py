@@ -1,0 +1,81 @@
+"""`kv keep`: shows or changes the prefixes under which all servers keep earlier values."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import APIError, decoded, expect_ok
+
+SOURCES = {
+    "command": "set by `kv keep`",
+    "default": "the default of an enrolled cluster",
+    "configuration": "from the leader's history.kv_prefixes; each server uses its own",
+}
+
+
+def run_keep(context: Context, arguments: Sequence[str]) -> int:
+    """Show the setting, or replace it."""
+    as_json, body = context.wants_json(), _body(context, arguments)
+    with failing("Error! Cannot read or change which values are kept", APIError):
+        reply = context.api().reply(command_calls.kept_values(body))
+        if reply.status == 404:
+            raise Failure("Error! This agent runs Consul or an older pyconsul")
+        kept = decoded(reply.body if reply.status == 409 else expect_ok(reply).body)
+    if kept["WouldErase"]:
+        return context.complain(
+            f"Error! Nothing was changed. Values are now kept for {_keys(kept['Prefixes'])}, and the new list would "
+            "erase some of them. Name all prefixes that you want to keep, or confirm with -erase."
+        )
+    if as_json:
+        context.say_json(kept)
+    else:
+        context.say(
+            f"Earlier values are kept for {_keys(kept['Prefixes'])} ({SOURCES.get(kept['Source'], 'unknown')})."
+        )
+    if kept["Pending"]:
+        context.err.write(
+            f"Not confirmed by: {', '.join(kept['Pending'])}. A server that is down follows when it returns. "
+            "A server with an older pyconsul uses its own history.kv_prefixes until you upgrade it.\n"
+        )
+        return 2
+    return 0
+
+
+def _body(context: Context, arguments: Sequence[str]) -> dict[str, object] | None:
+    """Return the change that the arguments ask for, or None if they ask for none. Raises Failure."""
+    choices = [bool(arguments), *map(context.on, ("all", "none", "reset"))]
+    if sum(choices) > 1:
+        raise Failure("Error! Give only one of PREFIX, -all, -none and -reset")
+    if flag := next((each for each in arguments if each.startswith("-")), None):
+        raise Failure(f"Error! Put the flag {flag} before the prefixes")
+    if not any(choices):
+        return None
+    prefixes = [""] if context.on("all") else [each.removeprefix("/") for each in arguments]
+    return {"Prefixes": prefixes, "Reset": context.on("reset"), "Erase": context.on("erase")}
+
+
+def _keys(prefixes: Sequence[str]) -> str:
+    if "" in prefixes:
+        return "all keys"
+    return f"keys under {', '.join(map(printable, prefixes))}" if prefixes else "no keys"
+
+
+KEEP = Command(
+    "consul kv keep [options] [PREFIX...]",
+    "Sets the prefixes under which all servers keep earlier values, for `kv history` and `kv rollback`. The list "
+    "replaces the current one, and applies at once. Without arguments, it shows the current list.",
+    run_keep,
+    (
+        Flag("all", "bool", "Keep the values of all keys."),
+        Flag("erase", "bool", "Confirm that the kept values outside the new prefixes are erased."),
+        FORMAT,
+        Flag("none", "bool", "Keep no values."),
+        Flag("reset", "bool", "Let each server use its history.kv_prefixes again."),
+    ),
+    groups="CS",
+)

@@ -1,0 +1,88 @@
+"""History.Kept and History.Keep: read and change which values the journals of all servers keep."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.runtime.raft.proposals import current_actor
+from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.config import HistoryConfig
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.history import setting
+from pyconsul_agent.server.history.journal import Journal
+from pyconsul_agent.server.history.setting import Setting
+from pyconsul_agent.server.protocols import Endpoint, Proposer, ServerEnrollment
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.system import SYSTEM_METADATA
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.history import FROM_COMMAND, UNKNOWN, KeepRequest, KeptPrefixes
+from pyconsul_agent.structs.requests import DCSpecificRequest
+
+PREFIXES_MAX = 256
+PREFIX_BYTES_MAX = 1024
+NO_JOURNAL = HistoryConfig(max_age_s=0, max_bytes=0)
+
+
+class KeptValuesSetting:
+    """`unconfirmed` takes the caller's token, waits for the servers, and returns those that have not confirmed."""
+
+    def __init__(
+        self,
+        store: Store,
+        proposer: Proposer,
+        blocking: Blocking,
+        config: HistoryConfig | None,
+        log: Log,
+        unconfirmed: Callable[[str], Awaitable[tuple[str, ...]]],
+    ) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._blocking = blocking
+        self._config = config or NO_JOURNAL
+        self._log = log
+        self._unconfirmed = unconfirmed
+
+    def endpoints(self) -> list[Endpoint]:
+        """Return the methods of this service."""
+        return [Endpoint(methods.HISTORY_KEPT, self.kept), Endpoint(methods.HISTORY_KEEP, self.keep)]
+
+    def _current(self) -> Setting:
+        row = setting.stored(self._store.tables)
+        return (Setting() if row is None else setting.decode(row.value)).effective(self._config)
+
+    async def kept(self, request: DCSpecificRequest) -> KeptPrefixes:
+        """Return the prefixes that apply on this server, and where they come from."""
+        current, index = self._current(), self._store.index(SYSTEM_METADATA)
+        return self._blocking.finish(KeptPrefixes(index=index, prefixes=current.prefixes, source=current.source))
+
+    async def keep(self, request: KeepRequest) -> KeptPrefixes:
+        """Replace the prefixes. A change that erases values is refused unless the request allows that."""
+        prefixes = tuple(sorted(set(request.prefixes or ())))
+        if len(prefixes) > PREFIXES_MAX or any(len(prefix) > PREFIX_BYTES_MAX for prefix in prefixes):
+            raise RPCError(f"at most {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes can be kept")
+        wanted = Setting() if request.reset else Setting(FROM_COMMAND, prefixes)
+        await self._proposer.barrier()
+        before, after = self._current(), wanted.effective(self._config)
+        dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
+        if dropped and not request.erase:
+            return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
+        await propose(self._proposer, CommandType.SYSTEM_METADATA, wanted.command())
+        shown = [prefix.decode(errors="replace") for prefix in after.prefixes]
+        self._log.info("changed which values the journals keep", prefixes=str(shown), actor=current_actor() or UNKNOWN)
+        pending = await self._unconfirmed(request.token)
+        return KeptPrefixes(prefixes=after.prefixes, source=after.source, pending=pending)
+
+
+async def establish_setting(
+    store: Store, proposer: Proposer, journal: Journal | None, enrollment: ServerEnrollment | None
+) -> None:
+    """Give a state without a setting the one from before a restore, or a new cluster's default. Raises RPCError."""
+    if setting.stored(store.tables) is not None:
+        return
+    if journal is not None and journal.setting is not None:
+        await propose(proposer, CommandType.SYSTEM_METADATA, journal.setting.command())
+    elif enrollment is not None and enrollment.is_founding():
+        await propose(proposer, CommandType.SYSTEM_METADATA, setting.FOUNDING_DEFAULT.command())

@@ -1,0 +1,53 @@
+"""The cluster's setting for which values its journals keep. It is a row of system metadata, which Consul keeps too."""
+
+from __future__ import annotations
+
+import json
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.server.config import HistoryConfig
+from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.history import FROM_CONFIGURATION, FROM_DEFAULT
+from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
+
+KEY = "pyconsul-history/kept-values"
+_ROW = fold(KEY)
+
+
+class Setting(Record):
+    """`source` is one of `structs.history.FROM_*`. With `FROM_CONFIGURATION`, `prefixes` is unused."""
+
+    source: str = FROM_CONFIGURATION
+    prefixes: tuple[bytes, ...] = ()
+
+    def effective(self, config: HistoryConfig) -> Setting:
+        """Return what applies on a server. Its configuration overrides the default, but not a command."""
+        if self.source == FROM_CONFIGURATION or (self.source == FROM_DEFAULT and config.sets_kv_prefixes):
+            return Setting(FROM_CONFIGURATION, config.kv_prefixes)
+        return self
+
+    def encode(self) -> str:
+        """Return the value of the row."""
+        return json.dumps({"Source": self.source, "Prefixes": [prefix.hex() for prefix in self.prefixes]})
+
+    def command(self) -> SystemMetadataRequest:
+        """Return the command that stores it."""
+        return SystemMetadataRequest(op="upsert", entry=SystemMetadataEntry(key=KEY, value=self.encode()))
+
+
+FOUNDING_DEFAULT = Setting(FROM_DEFAULT, (b"",))
+
+
+def decode(text: str) -> Setting:
+    """Return the setting of a row. One that cannot be read leaves the decision to each server's configuration."""
+    try:
+        fields = json.loads(text)
+        return Setting(str(fields["Source"]), tuple(map(bytes.fromhex, fields["Prefixes"])))
+    except (ValueError, KeyError, TypeError):
+        return Setting()
+
+
+def stored(tables: Tables) -> SystemMetadataEntry | None:
+    """Return the row, if the state has one."""
+    return tables.system_metadata.get(_ROW)

@@ -1,0 +1,161 @@
+"""The journals of a cluster: any server's rows are used, and one setting says which values all of them keep."""
+
+import asyncio
+import json
+
+import pytest
+
+from pyconsul_agent.serf import consul as tags
+from tests.sim import enrollment_support
+from tests.support.acl_cluster import rule, simulate
+from tests.support.journal_api import ALL_VALUES, changes, files_of, fill, present, restart
+
+KEPT = "/v1/changes/kept"
+
+
+async def joined(site, first, name, **flags):
+    api = await site.agent(name, server=True, retry_join=[first.node.ip], **flags)
+    await asyncio.sleep(25)  # autopilot makes it a voter
+    return api
+
+
+async def lead(site, api):
+    await api.ok(f"POST /v1/operator/raft/transfer-leader?id={api.node.agent.node_id}")
+    await site.cluster.until("it leads", lambda: api.node.is_leader, 10)
+    await site.cluster.ready()
+
+
+async def kept_values(api, query=""):
+    return [(row["Key"], row["HasValue"]) for row in await changes(api, f"kind=kv&stale&{query}")]
+
+
+def on_disk(api, text):
+    return any(text in inode.data for inode in files_of(api).values())
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(from_snapshot):
+    async def scenario(site):
+        compacting = {"raft_trailing_logs": 1, "raft_snapshot_threshold": 5, "raft_snapshot_interval": "5s"}
+        old = await site.server(history=ALL_VALUES, **(compacting if from_snapshot else {}))
+        await fill(old, "app/", 1500)
+        await old.ok("PUT /v1/kv/app/color", "blue")
+        await old.ok("PUT /v1/kv/secret", "hidden")
+        before = await present(old)
+        await old.ok("DELETE /v1/kv/app/?recurse")
+        await asyncio.sleep(15)
+        new = await joined(site, old, "new", history=ALL_VALUES)
+        await joined(site, old, "third", history=ALL_VALUES)
+        await lead(site, new)
+        assert await kept_values(new, "key=app/color") == ([] if from_snapshot else [("app/color", False)] * 2)
+
+        token = await new.token(rule("key_prefix", "app/", "write"))
+        written, deleted = await changes(new, "key=app/color&values", token=token)
+        assert written["Value"] == deleted["Previous"]["Value"] == "Ymx1ZQ=="
+        assert await changes(new, "key=secret&values", token=token) == []
+        assert len(await changes(new, f"index={before}&prefix=app/", token=token)) == 1501
+        rollback = f"PUT /v1/changes/rollback?prefix=app/&index={before}"
+        old.node.kill()
+        status, said = await new.said(rollback, token=token)
+        assert status in (409, 410) and "did not respond: server" in said
+        old.node.start()
+        await asyncio.sleep(30)
+        assert new.node.is_leader
+        assert len((await new.ok(rollback, token=token))["Steps"]) == 1501
+        assert await new.said("GET /v1/kv/app/color?raw") == (200, "blue")
+
+        assert (await new.ok("PUT /v1/changes/forget?prefix=app/"))["Pending"] == []
+        await new.ok("DELETE /v1/kv/app/color")
+        status, said = await new.said(rollback)
+        assert status == 409 and "no other server has them" in said
+
+    simulate(scenario)
+
+
+def test_one_request_changes_the_kept_values_on_all_servers_and_lasts():
+    async def scenario(site):
+        first = await site.server(history={"kv_prefixes": ["old/"]})
+        second = await joined(site, first, "second")
+        await first.ok("PUT /v1/kv/old/a", "first-value")
+        await first.ok("PUT /v1/kv/app/before", "v")
+        reader = await first.token('operator = "read"')
+        assert (await first.ok(f"GET {KEPT}", token=reader))["Source"] == "configuration"
+        assert (await first.ask(f"PUT {KEPT}", {"Prefixes": [""]}, token=reader)).status == 403
+        assert (await first.ask(f"PUT {KEPT}", {})).status == 400
+        status, said = await second.said(f"PUT {KEPT}", {"Prefixes": ["app/"]})
+        assert (status, json.loads(said)["WouldErase"]) == (409, ["old/"])
+        await asyncio.sleep(2)
+        assert on_disk(first, b"first-value")
+
+        assert (await second.ok(f"PUT {KEPT}", {"Prefixes": ["app/"], "Erase": True}))["Pending"] == []
+        assert not on_disk(first, b"first-value")
+        await first.ok("PUT /v1/kv/app/after", "v")
+        await asyncio.sleep(2)
+        expected = [("old/a", False), ("app/before", False), ("app/after", True)]
+        assert await kept_values(first) == await kept_values(second) == expected
+        await first.ask("GET /v1/snapshot")  # the restart then does not replay the setting
+        await restart(site, first, bootstrap=False)
+        await first.ok("PUT /v1/kv/app/later", "v")
+        await asyncio.sleep(2)
+        assert await kept_values(first) == await kept_values(second) == [*expected, ("app/later", True)]
+
+        await first.ok(f"PUT {KEPT}", {"Reset": True, "Erase": True})
+        await first.ok("PUT /v1/kv/old/b", "v")
+        await asyncio.sleep(2)
+        assert [key for key, has_value in await kept_values(first) if has_value] == ["old/b"]
+
+    simulate(scenario)
+
+
+def test_the_setting_outlasts_the_restore_of_a_state_without_one():
+    async def scenario(site):
+        api = await site.server()
+        saved = (await api.ask("GET /v1/snapshot")).body
+        await api.ok(f"PUT {KEPT}", {"Prefixes": [""]})
+        await api.ok("PUT /v1/kv/a", "v")
+        assert (await api.ask("PUT /v1/snapshot", saved)).status == 200
+        await api.ok("PUT /v1/kv/b", "v")
+        assert (await api.ok(f"GET {KEPT}"))["Prefixes"] == [""]
+        assert await kept_values(api) == [("a", True), ("b", True)]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("flags", "prefixes"), [({}, [""]), ({"history": {"kv_prefixes": []}}, [])])
+def test_a_new_enrolled_cluster_keeps_all_values_unless_it_is_configured_otherwise(flags, prefixes):
+    async def scenario(site):
+        await site.serving(await site.found(**flags))
+        await site.ok("PUT /v1/kv/a", "v")
+        assert (await site.ok(f"GET {KEPT}"))["Prefixes"] == prefixes
+        assert [row["HasValue"] for row in (await site.ok("GET /v1/changes?key=a"))["Changes"]] == [bool(prefixes)]
+
+    enrollment_support.simulate(scenario)
+
+
+def test_forgetting_a_tree_erases_its_values_and_leaves_a_row(monkeypatch):
+    async def scenario(site):
+        api = await site.server(history=ALL_VALUES)
+        for key in ("app/a", "app/b/c", "apple"):
+            await api.ok(f"PUT /v1/kv/{key}", f"value-of-{key}")
+        await asyncio.sleep(2)
+        partly = await api.token(rule("key_prefix", "app/", "write") + rule("key_prefix", "app/b/", "read"))
+        assert (await api.ask("PUT /v1/changes/forget?prefix=app/", token=partly)).status == 403
+        await api.ok("PUT /v1/changes/forget?prefix=app/")
+        await api.ok("PUT /v1/changes/forget?key=other")
+        assert not on_disk(api, b"value-of-app/") and on_disk(api, b"value-of-apple")
+        await restart(site, api, power_loss=True)
+        assert await kept_values(api) == [("app/a", False), ("app/b/c", False), ("apple", True)]
+
+        accessor = (await api.ok("GET /v1/acl/token/self"))["AccessorID"]
+        rows = [(row["Type"], row["Name"], row["Actor"]) for row in await changes(api) if row["Kind"] == "forget"]
+        assert rows == [("prefix", "app/", accessor), ("key", "other", accessor)]
+        assert [row["Name"] for row in await changes(api, "kind=forget", token=partly)] == ["app/"]
+        assert [row["Name"] for row in await changes(api, "kind=forget&key=app/a")] == ["app/"]
+        assert await changes(api, "kind=restore") == await changes(api, "key=other") == []
+
+        monkeypatch.setattr(tags, "SERVER_ABILITIES", ())
+        await joined(site, api, "older")
+        assert (await api.ok("PUT /v1/changes/forget?prefix="))["Pending"] == ["older"]
+
+    simulate(scenario)

@@ -1,0 +1,55 @@
+"""`kv keep`, `kv forget -recurse`, and the names of actors on the command line."""
+
+import sys
+
+import pytest
+
+from pyconsul_agent.api.calls import writing
+from pyconsul_agent.cli.http_api import api_of
+from pyconsul_agent.sync import Agent
+from tests.unit.cli.later_support import consul
+
+ROOT = "00000000-0000-4000-8000-000000000001"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+
+
+@pytest.fixture(scope="module")
+def agent():
+    with Agent(acl=ACL) as made:
+        yield made
+
+
+def run(agent, *words, token=ROOT):
+    return consul(str(agent.http), *words, CONSUL_HTTP_TOKEN=token)
+
+
+def test_keep_shows_the_prefixes_and_asks_before_it_erases(agent):
+    assert run(agent, "kv", "keep", "-all")[1] == "Earlier values are kept for all keys (set by `kv keep`).\n"
+    code, _, err = run(agent, "kv", "keep", "app/")
+    assert code == 1 and "-erase" in err
+    assert run(agent, "kv", "keep", "app/", "-erase")[0] == 1
+    assert run(agent, "kv", "keep", "-erase", "web/", "app/")[0] == 0
+    assert "keys under app/, web/" in run(agent, "kv", "keep")[1]
+
+
+def test_a_token_is_shown_and_found_by_its_description_also_after_its_deletion(agent):
+    token = agent.client.acl.create_token(description="deploy\x1b", policies=["global-management"], token=ROOT)
+    assert run(agent, "kv", "put", "app/a", "1", token=token.secret)[0] == 0
+    assert run(agent, "kv", "forget", "-recurse", "app/", token=token.secret)[0] == 0
+    name = f"deploy\\x1b ({token.accessor[:8]})"
+    _, version, forgotten = run(agent, "kv", "history", "app/a")[1].splitlines()
+    assert name in version and forgotten.endswith(f"by {name}")
+    assert "earlier values forgotten" in run(agent, "history", "-prefix=app/")[1]
+    agent.client.acl.delete_token(token.accessor, token=ROOT)
+    for actor in (token.accessor[:8], "deploy\x1b"):
+        assert "deploy\\x1b, deleted" in run(agent, "history", f"-actor={actor}")[1]
+    assert "no token has this description" in run(agent, "history", "-actor=nobody")[2]
+
+
+def test_the_result_of_a_check_is_not_attributed_to_a_token(agent):
+    for status in ("passing", "critical"):
+        check = {"CheckID": "disk", "Name": "disk", "Status": status}
+        request = writing("PUT", "/v1/catalog/register", bool, {}, {"Node": "n", "Address": "10.0.0.1", "Check": check})
+        api_of({"http-addr": str(agent.http), "token": ROOT}, {}, sys.stderr).body(request)
+    *_, registered, failed = run(agent, "history", "-node=n", "-kind=check")[1].splitlines()
+    assert "Token" in registered and "Token" not in failed and "(check result)" in failed
