@@ -32,8 +32,9 @@ def run_apply(context: Context, arguments: Sequence[str]) -> int:
         directory = read_directory(Path(arguments[0]))
     plan = _plan(context, directory)
     context.err.writelines(f"{printable(note)}\n" for note in plan.notes)
-    if plan.errors:
-        return refuse(context, plan.errors)
+    if plan.errors or (plan.denials and not context.on("dry-run")):
+        return refuse(context, plan.errors + plan.denials)
+    context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
         return _perform(context, plan, changes)

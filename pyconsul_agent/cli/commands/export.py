@@ -102,7 +102,10 @@ def _hidden(api: API) -> list[str]:
 
 
 def _add_keys(api: API, export: Export) -> None:
-    stored, expiring, values = cluster.read_keys(api, [""]), cluster.expiring_keys(api), {}
+    # Expiries are read twice, so that a key which is written or expires in between is not taken for permanent.
+    expiring = cluster.expiring_keys(api)
+    stored, values = cluster.read_keys(api, [""]), {}
+    expiring |= cluster.expiring_keys(api)
     for key, pair in stored.items():
         if reason := cluster.runtime_use(pair, expiring):
             export.skip(f"key {key}", reason)

@@ -10,9 +10,19 @@ from typing import Any
 
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import NO_EXPIRY
-from pyconsul_agent.api.kv_calls import delete_key, delete_tree, expiring, read_key, read_names, read_tree, write_key
+from pyconsul_agent.api.kv_calls import (
+    delete_key,
+    delete_tree,
+    expiring,
+    read_expiry,
+    read_key,
+    read_names,
+    read_tree,
+    write_key,
+)
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
@@ -36,6 +46,8 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     many = context.on("recurse") or context.on("keys")
     if not key and not many:
         return context.complain("Error! Missing KEY argument")
+    if context.on("expiry"):
+        return _show_expiries(context, key)
     if context.on("keys"):
         read: Call[Any] = call(read_names, key, context.text("separator"), {})
     else:
@@ -63,6 +75,23 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         context.say(_value(context, rows[0]))
     if many:
         _warn_of_hidden_keys(context, api, key, reply)
+    return 0
+
+
+def _show_expiries(context: Context, key: str) -> int:
+    """Print when a key expires, or the expiring keys of a tree."""
+    read = call(read_expiry, key, {}).with_query({"recurse": context.on("recurse")})
+    try:
+        rows = context.api().json(read)
+    except APIError as error:
+        return context.complain(f"Error querying Consul agent: {NO_EXPIRY if error.status == 404 else error}")
+    if context.wants_json():
+        context.say_json(rows)
+        return 0
+    for row in rows:
+        context.say(f"{printable(row['Key'])} expires in {row['Remaining']} (written with {row['ExpireAfter']})")
+    if not rows:
+        context.err.write(f"No expiring key that the token may read is at: {key or '/'}\n")
     return 0
 
 
@@ -276,6 +305,7 @@ GET = Command(
         Flag("base64", "bool", "Show values in base64."),
         Flag("detailed", "bool", "Show indexes, flags and session too."),
         replace(FORMAT, help="Output format: pretty, or json with values in base64."),
+        Flag("expiry", "bool", "Show when the key expires, instead of its value."),
         Flag("keys", "bool", "Show only names."),
         Flag("recurse", "bool", "Everything below the prefix."),
         Flag("separator", "string", "With -keys: names are cut after this text.", "/"),

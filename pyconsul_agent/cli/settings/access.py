@@ -173,7 +173,7 @@ def plan_access(api: API, files: AccessFiles, plan: Plan, *, prune: bool) -> Non
     for name, (file, role) in files.roles.items():
         _plan_role(api, file, role, roles.get(name), spellings, plan)
     if len(plan.steps) > steps_before and not allowed(api, [("acl", "", "write")])[0]:
-        plan.errors.append("Policies or roles differ, but the token lacks acl:write")
+        plan.denials.append("Policies or roles differ, but the token lacks acl:write")
 
 
 def _plan_policy(api: API, file: File, written: Document, stored: Document | None, plan: Plan) -> None:

@@ -110,10 +110,7 @@ def plan_entries(api: API, written: Written, plan: Plan, *, prune: bool) -> None
         writes += _deletions(api, written, stored, plan)
     if not writes or len(plan.errors) > errors_before:
         return
-    rights = allowed(api, [_needed_right(write.document) for write in writes])
-    for write, is_allowed in zip(writes, rights, strict=True):
-        if not is_allowed:
-            plan.errors.append(write.error(f"the token lacks {_needed_right(write.document)[0]}:write for this entry"))
+    _check_rights(api, writes, plan)
     ordered, refused = _in_valid_order(list(stored.values()), writes)
     # An entry that is hidden from the token can make a write valid. Then only the servers can decide.
     if refused and cluster.sees_all_entries(api, "service-defaults"):
@@ -152,6 +149,16 @@ def _deletions(api: API, written: Written, stored: dict[Identity, Document], pla
 
 def _name(document: Document) -> str:
     return f"{document['Kind']}/{document['Name']}"
+
+
+def _check_rights(api: API, writes: Sequence[_Write], plan: Plan) -> None:
+    rights = allowed(api, [_needed_right(write.document) for write in writes])
+    for write in (each for each, is_allowed in zip(writes, rights, strict=True) if not is_allowed):
+        resource, name, _ = _needed_right(write.document)
+        message = write.error(f"the token lacks {resource}:write for this entry")
+        # An entry that the token cannot read may exist, so not even the diff is reliable.
+        is_visible = write.index or allowed(api, [(resource, name, "read")])[0]
+        (plan.denials if is_visible else plan.errors).append(message)
 
 
 def _needed_right(document: Document) -> tuple[str, str, str]:

@@ -53,9 +53,13 @@ def plan_keys(api: API, directory: Directory, plan: Plan, *, prune: bool) -> Non
     if writes:
         sizes = [(change.name, len(change.new)) for change in writes]
         plan.errors += (f"{files[key].shown}: {reason}" for key, reason in too_large(api, sizes, ()))
-    for key in _forbidden(api, directory.key_prefixes, [change.name for change in writes + deletions]):
+    forbidden = _forbidden(api, directory.key_prefixes, [change.name for change in writes + deletions])
+    for key, is_readable in zip(forbidden, allowed(api, [("key", key, "read") for key in forbidden]), strict=True):
         where = files[key].shown if key in files else f"key {printable(key)}"
-        plan.errors.append(f"{where}: the token lacks key:write on this key")
+        if is_readable:
+            plan.denials.append(f"{where}: the token lacks key:write on this key")
+        else:  # the key may exist, so not even the diff is reliable
+            plan.errors.append(f"{where}: the token lacks key:write and key:read on this key")
     plan.writes += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(writes))
     plan.deletions += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(deletions))
 

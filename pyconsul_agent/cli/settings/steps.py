@@ -47,6 +47,8 @@ class Plan:
     deletions: list[Step] = field(default_factory=list)
     unchanged: int = 0
     errors: list[str] = field(default_factory=list)
+    denials: list[str] = field(default_factory=list)
+    """Missing permissions to write. They prevent the changes, but not a dry run."""
     notes: list[str] = field(default_factory=list)
 
     @property

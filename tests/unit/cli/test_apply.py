@@ -216,3 +216,13 @@ def test_a_token_that_cannot_read_everything_neither_prunes_nor_exports_silently
     site.write({"kv/app/a": "new", "kv/app/secret/b": "new"})
     assert "kv/app/secret/b: the token lacks key:write" in site.apply(token=token)[2]
     assert set(site.keys().values()) == {b"v"} and len(site.keys()) == 3
+
+
+def test_a_token_that_may_only_read_gets_the_diff_and_writes_nothing(site):
+    site.write(SETTINGS)
+    token = site.token(
+        'acl = "read" mesh = "read" key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
+    )
+    code, out, err = site.apply("-dry-run", token=token)
+    assert code == 2 and "11 to create" in out and "Warning: " in err
+    assert site.apply(token=token)[0] == 1

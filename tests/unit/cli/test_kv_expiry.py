@@ -18,6 +18,7 @@ def test_the_command_and_the_client_set_an_expiry():
     with sync.Agent() as agent:
         assert consul(str(agent.http), "kv", "put", "-expire-after=1h", "a/b", "v")[0] == 0
         assert agent.client.kv.expiry("a/b").expire_after == timedelta(hours=1)
+        assert "(written with 1h0m0s)" in consul(str(agent.http), "kv", "get", "-expiry", "-recurse")[1]
         assert agent.client.kv.put("c", "v", cas=0, expire_after=90)
         assert not agent.client.kv.put("c", "v", cas=0, expire_after=5)
         assert agent.client.kv.expiry("c").expire_after == timedelta(seconds=90)

@@ -28,8 +28,8 @@ const EVERY = { every: 5000 };
  * @type {Record<string, { label: string, kinds: string[], about?: [string, string] }>}
  */
 const KINDS = {
-  "": { label: "All", kinds: ["kv", "node", "service", "check", "config", "acl"] },
-  kv: { label: "Keys", kinds: ["kv"], about: ["prefix", "Keys that begin with"] },
+  "": { label: "All", kinds: ["kv", "node", "service", "check", "config", "acl", "forget"] },
+  kv: { label: "Keys", kinds: ["kv", "forget"], about: ["prefix", "Keys that begin with"] },
   service: { label: "Services", kinds: ["service", "check"], about: ["service", "Service"] },
   node: { label: "Nodes", kinds: ["node", "service", "check"], about: ["node", "Node"] },
   config: { label: "Config and intentions", kinds: ["config"], about: ["name", "Name or destination"] },

@@ -52,6 +52,7 @@ export function rulingView(row) {
 export function subjectView({ Kind, Op, Key = "", Node = "", ServiceName, ServiceID, Type = "", Name = "", ID = "" }) {
   const link = (/** @type {string} */ href, /** @type {string | undefined} */ text) => h("a", { href }, text);
   if (Kind === "kv") return link(toKey(Key, Key.endsWith("/") ? "" : "/edit"), Key);
+  if (Kind === "forget") return [Type === "prefix" ? "keys under " : "", h("b", null, Name || "/")];
   if (Kind === "config")
     return [
       Type === "service-intentions" ? "intentions to " : `${Type} `,
@@ -70,6 +71,7 @@ export function subjectView({ Kind, Op, Key = "", Node = "", ServiceName, Servic
 /** “locked”, “deregistered”. Rows of earlier releases tell less. @param {Change} change */
 export function actionWord({ Kind, Op, Action }) {
   const words = Kind === "node" || Kind === "service" ? OF_THE_CATALOG : ACTIONS;
+  if (Kind === "forget") return "earlier values forgotten";
   if (Op === "delete") return words.delete;
   return Action ? words[Action] : words === ACTIONS ? "written" : "registered or changed";
 }
