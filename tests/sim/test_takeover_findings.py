@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.app.compose import REMOVED
 from tests.sim.enrollment_support import ROUTES, remove, simulate
-from tests.sim.takeover_support import QUIET, cut_off, leading, recover, restore
+from tests.sim.takeover_support import QUIET, authority, cut_off, leading, recover, restore
 
 
 async def reported(site, node):
@@ -84,6 +84,44 @@ def test_a_restored_server_with_followers_reports_that_the_earlier_cluster_is_ru
         server.kill()
         await asyncio.sleep(60)
         assert ("takeover-contested", "n3") not in await reported(site, new)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_client_that_has_joined_follows_the_next_change_without_waiting_for_the_lost_servers():
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        client = await site.join(await site.token())
+        archive = await site.snapshot()
+        server.kill(power_loss=True)
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await asyncio.sleep(30)
+        await site.ok(f"POST {ROUTES}takeover")
+        await site.cluster.until("it joins", lambda: authority(site, client) == authority(site, new), 60)
+        await site.ok(f"POST {ROUTES}takeover")
+        await asyncio.sleep(4)
+        assert site.grant(client)["Trust"]["Generation"] == site.grant(new)["Trust"]["Generation"]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_wiped_server_that_founds_a_second_cluster_is_told_to_enroll_instead():
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        await site.join(await site.token())
+        server.kill()
+        server.host.disk.wipe()
+        server.init = True
+        server.start()
+        await leading(site, server)
+        await asyncio.sleep(40)
+        token = site.read(server, "admin.token").strip()
+        assert "reinstalled with -init" in (await site.said("GET /v1/status/diagnosis", at=server, token=token))[1]
 
     simulate(scenario)
 

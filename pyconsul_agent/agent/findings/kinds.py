@@ -177,7 +177,8 @@ ENROLLED_ACTIONS: Mapping[str, str] = {
     "certificate-refused": _RENEWS,
     "gossip-key-wrong": (
         "An enrolled agent fetches the key by itself once it reaches a server's port 8300. Stop one that was removed, "
-        "enroll a new one with a join token, and give a Consul agent new files from `cluster credentials -renew`."
+        "enroll a new one with a join token, and give a Consul agent new files from `cluster credentials -renew`. If "
+        "this server was reinstalled with -init, stop it instead, and enroll it in the existing cluster."
     ),
     "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} One that has lost its disk must enroll again.",
     "server-missing": f"Read that server's log and start it. {_OR_REMOVE}",

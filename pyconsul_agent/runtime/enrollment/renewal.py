@@ -19,6 +19,7 @@ from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.final_stop import WasRetired
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
+from pyconsul_agent.runtime.enrollment.takeover import GENERATIONS_SKIPPED
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
@@ -98,7 +99,20 @@ class Renewal:
         """Why every server failed a client's last attempt; empty after a success."""
 
     async def follow(self) -> None:
-        """A client's work, until cancelled: wait at a server for the next generation, and renew in time."""
+        """A client's work, until cancelled: wait at a server for the next generation, and renew in time.
+
+        It starts over when the client joins a restored cluster, since it may be waiting for a server that is lost.
+        """
+        while True:
+            await together(self._follow_servers(), self._until_taken_over())
+            self.error = ""
+
+    async def _until_taken_over(self) -> None:
+        own = self._identity_store
+        later = own.trust.generation + GENERATIONS_SKIPPED // 2  # a client's trust does not have `restored`
+        await own.changed.until(lambda: own.trust.generation > later)
+
+    async def _follow_servers(self) -> None:
         failures, is_fresh = 0, False
         while True:
             # A clock that is ahead finds every certificate due: it gets one for each wait, not one after the other.
@@ -108,25 +122,17 @@ class Renewal:
             )
             if failures:
                 wait_s = min(wait_s, PAUSE_S)  # the error is reported until a response arrives
-            restored = self._identity_store.trust.restored
             reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
             self.error = self._last_failure if failures else ""
             if failures:
-                pause_s = backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0)
-                await self._pause(pause_s, restored)
-
-    async def _pause(self, seconds: float, restored: int) -> None:
-        """Sleep, but only until this machine has joined a cluster that was restored after generation `restored`."""
-        own = self._identity_store
-        await own.changed.until(lambda: own.trust.restored != restored, self._now() + seconds)
+                await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
     async def _wait(self, wait_s: float) -> GrantReply | None:
         """As `ask`, but given up when gossip tells of a later generation: the asked server may be dead or removed."""
         replies: list[GrantReply | None] = []
         servers = [each.name for each in self._lan.members() if parse_server(each)]
-        restored = self._identity_store.trust.restored
 
         async def asked() -> None:
             replies.append(await self.ask(wait_s))
@@ -135,8 +141,7 @@ class Renewal:
             is_behind = False
             while not is_behind:
                 newest = max((generation_of(self._lan.member(name)) for name in servers), default=0)
-                trust = self._identity_store.trust
-                is_behind = newest > trust.generation or trust.restored != restored
+                is_behind = newest > self._identity_store.trust.generation
                 await sleep(PAUSE_S)
 
         await together(asked(), overtaken())
