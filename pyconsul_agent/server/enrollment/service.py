@@ -224,7 +224,11 @@ class EnrollmentService:
             await sleep(LOOK_S)
 
     async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
-        """Until cancelled: without a leader, ask the other servers, which may have a later CA or gossip key."""
+        """Until cancelled: without a leader, ask the other servers, which may have a later CA or gossip key.
+
+        A follower also prunes retired members itself. When most of a cluster stops at once, gossip sends the leader's
+        announcements mainly to dead addresses, and the leader cannot repeat what it has forgotten.
+        """
         while True:
             await sleep(ASK_OTHERS_S)
             if not self._core.raft.leader_address:
@@ -233,6 +237,13 @@ class EnrollmentService:
                 row = self._rows.machine(self._identity_store.identity.name)
                 if row is None or not row.signs_nonce:
                     await self._ask_for_row()
+                elif self._is_current_follower():
+                    await self._rotation.prune_strangers()
+
+    def _is_current_follower(self) -> bool:
+        """Whether another server leads, and this one's state has all enrolled machines, as far as it knows."""
+        raft = self._core.raft
+        return not raft.is_leader and raft.settled and not self._roster.is_ahead
 
     async def _ask_for_row(self) -> None:
         """Have the leader write this server's row, which a restored snapshot may lack, with `signs_nonce`."""
