@@ -1,18 +1,34 @@
 """An autoscaling group is replaced again and again with one token, through crashes and partitions, with no operator."""
 
 import asyncio
+import math
 
 import pytest
 
+from pyconsul_agent.raft import replication
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.swim import send
 from tests.sim.enrollment_support import simulate
 from tests.sim.fleet_support import disk_of, machines, retirements, what_works
+from tests.sim.oracle_support import HEARTBEAT_S
 from tests.sim.takeover_support import cut_off
 
 RETIRE_AFTER_S = 20
 ROUND_S_MAX = 120
-LEAN = {"log_level": "INFO", "disable_coordinates": True}
+LEAN = {
+    "log_level": "INFO",
+    "disable_coordinates": True,
+    "ports": {"dns": -1},
+    "autopilot": {"last_contact_threshold": "2s"},
+}
 FAULTS = ("none", "leader crashes", "leader is cut off", "client is cut off")
+
+
+@pytest.fixture(autouse=True)
+def cheap_packets(monkeypatch):
+    """Send fewer Raft heartbeats, and compress no datagram. Gossip keeps its timing, on which retirement depends."""
+    monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
+    monkeypatch.setattr(send, "COMPRESS_FROM", math.inf)
 
 
 class Group:
@@ -140,6 +156,11 @@ def run_group(size, rounds, seed):
 @pytest.mark.heavy
 def test_a_small_group_is_replaced_through_each_fault():
     run_group(size=3, rounds=3, seed=1)
+
+
+@pytest.mark.heavy
+def test_all_servers_forget_a_group_that_outnumbers_them():
+    run_group(size=12, rounds=0, seed=1)
 
 
 @pytest.mark.long
