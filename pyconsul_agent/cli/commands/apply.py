@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from pyconsul_agent.cli.command import FORMAT, SERVER_FLAGS, Command, Context
 from pyconsul_agent.cli.diffs import difference, printable
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, at_most, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.settings import access, entries, keys
 from pyconsul_agent.cli.settings.directory import INCOMPLETE, SECTIONS, Directory, read_directory
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step
 from pyconsul_agent.cli.terminal import Progress
 
 ERRORS_SHOWN = 50
+NO_TOKEN = "No token was given. Pass -token-file, or set CONSUL_HTTP_TOKEN_FILE."  # noqa: S105  (a message)
 DIFFERS = 2
 """The exit code of a dry run that found a difference."""
 _DONE = {CREATE: "Created", UPDATE: "Updated", DELETE: "Deleted"}
@@ -33,7 +35,9 @@ def run_apply(context: Context, arguments: Sequence[str]) -> int:
     plan = _plan(context, directory)
     context.err.writelines(f"{printable(note)}\n" for note in plan.notes)
     if plan.errors or (plan.denials and not context.on("dry-run")):
-        return refuse(context, plan.errors + plan.denials)
+        errors = plan.errors + plan.denials
+        lacks_token = any("the token " in error for error in errors) and not context.api().connection.token
+        return refuse(context, [NO_TOKEN, *errors] if lacks_token else errors)
     context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
@@ -54,6 +58,18 @@ def refuse(context: Context, errors: Sequence[str]) -> int:
     return context.complain("Error! Nothing was written.")
 
 
+@contextmanager
+def reading_cluster(api: API) -> Iterator[None]:
+    """Turn an error of the reads before the first write into a Failure."""
+    try:
+        yield
+    except APIError as error:
+        hint = f"\n{NO_TOKEN}" if error.status == 403 and not api.connection.token else ""
+        raise Failure(
+            f"Error! Nothing was written, because the cluster's settings cannot be read: {error}{hint}"
+        ) from None
+
+
 def _plan(context: Context, directory: Directory) -> Plan:
     """Compare the directory with the cluster. Raises Failure."""
     plan, prune = Plan(errors=list(directory.errors), notes=list(directory.notes)), context.on("prune")
@@ -66,7 +82,7 @@ def _plan(context: Context, directory: Directory) -> Plan:
     if plan.errors:  # without the settings of the bad files, the comparison would report errors that do not exist
         return plan
     api = context.api()
-    with failing("Error! Nothing was written, because the cluster's settings cannot be read", APIError):
+    with reading_cluster(api):
         access.plan_access(api, access_files, plan, prune=prune)
         entries.plan_entries(api, entry_files, plan, prune=prune)
         access_deletions, plan.deletions = plan.deletions, []

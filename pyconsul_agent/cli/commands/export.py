@@ -8,12 +8,12 @@ from pathlib import Path
 from urllib.parse import quote
 
 from pyconsul_agent.cli.command import SERVER_FLAGS, Command, Context
-from pyconsul_agent.cli.commands.apply import refuse
+from pyconsul_agent.cli.commands.apply import NO_TOKEN, reading_cluster, refuse
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, at_most, opening
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.rights import allowed, may_read_all
 from pyconsul_agent.cli.settings import access, cluster, entries
 from pyconsul_agent.cli.settings.directory import (
@@ -71,11 +71,12 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     entry_files, access_files = entries.read_files(directory, errors), access.read_files(directory, errors)
     if errors:
         return refuse(context, errors)
-    with failing("Error! Nothing was written, because the cluster's settings cannot be read", APIError):
+    with reading_cluster(api):
         hidden = _hidden(api)
         gaps = [f"The token may not read all {what}" for what in hidden]
         if hidden and not context.on("partial"):
-            return refuse(context, [*gaps, "Use another token, or -partial to export what this one may read"])
+            advice = "Use another token, or -partial to export what this one may read"
+            return refuse(context, [*gaps, advice if api.connection.token else NO_TOKEN])
         _add_keys(api, export)
         _add_entries(api, entry_files, export)
         if "policies and roles" not in hidden:

@@ -226,3 +226,11 @@ def test_a_token_that_may_only_read_gets_the_diff_and_writes_nothing(site):
     code, out, err = site.apply("-dry-run", token=token)
     assert code == 2 and "11 to create" in out and "Warning: " in err
     assert site.apply(token=token)[0] == 1
+
+
+@pytest.mark.parametrize("key", ["top", "app/a"])
+@pytest.mark.parametrize("command", ["apply", "export"])
+def test_a_missing_token_is_named(site, command, key):
+    site.write({f"kv/{key}": "v"})
+    code, _, err = site.run(command, site.root, token="")
+    assert code == 1 and "No token was given" in err
