@@ -168,6 +168,7 @@ class GossipPool:
             await self._listener.close()
         owner, self._owner = self._owner, None
         await owner
+        self._driver.streams.close()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         if self._group is None or self._stopping.is_set():

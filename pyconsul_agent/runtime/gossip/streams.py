@@ -63,6 +63,8 @@ class GossipStreams:
         self._spawn = spawn
         self._answer = answer
         self._accepted = PeerQuotas(PUSH_PULL_STREAMS_MAX)
+        self._serving: set[asyncio.StreamWriter] = set()
+        self._is_closed = False
         self._opened = 0
         self._wrong_keys = BoundedCache[str, tuple[str, float, float]](WRONG_KEYS_MAX)
         """By host: the reason, and the times of the first and the last refusal in a row."""
@@ -92,12 +94,22 @@ class GossipStreams:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_of(writer)
+        if self._is_closed:
+            writer.transport.abort()
+            return
         if not self._accepted.take(peer[0]):
             self._log.error("Too many pending push/pull requests", from_=endpoint(*peer))
             writer.transport.abort()
             return
         self._meter.tcp_accepted.add()
+        self._serving.add(writer)
         self._spawn(self._serve(reader, writer, peer))
+
+    def close(self) -> None:
+        """Cut the accepted streams that are left: a task that is cancelled before it runs closes nothing."""
+        self._is_closed = True
+        while self._serving:
+            self._serving.pop().transport.abort()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         try:
@@ -111,6 +123,7 @@ class GossipStreams:
             self._log.error("gossip stream caused an error", from_=endpoint(*peer), error=repr(error))
         finally:
             self._accepted.release(peer[0])
+            self._serving.discard(writer)
             await _close(writer)
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import struct
+from unittest.mock import Mock
 
 import pytest
 
@@ -67,3 +68,20 @@ def test_writing_after_the_peers_reset_raises_nowhere_but_in_drain(listen, uvloo
             await env.blocking.close()
 
     run_async(asyncio.wait_for(test(), 60), uvloop=uvloop)
+
+
+async def test_a_gossip_stream_whose_task_never_runs_is_closed_with_the_pool():
+    net, accepted = real_env().net, asyncio.Event()
+
+    def never_runs(work):
+        work.close()
+        accepted.set()
+
+    streams = GossipStreams(net, None, None, timeout_s=5, compress=False, spawn=never_runs, answer=None, meter=Mock())
+    listener = await net.listen(streams.protocol, "127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection(*listener.local)
+    await accepted.wait()
+    streams.close()
+    assert await reader.read() == b""
+    writer.close()
+    await listener.close()
