@@ -82,7 +82,8 @@ export async function setMaintenance({ node, address, service }, owner, isOn, re
  * @returns {Promise<string>} a note, for example that only the catalog was changed
  */
 export async function deregister({ Node, Service }, owner) {
-  if (hasAgent(owner)) return (await put(url`/v1/operator/node/deregister?node=${Node.Node}&service=${Service.ID}`)).Note;
+  if (hasAgent(owner))
+    return (await put(url`/v1/operator/node/deregister?node=${Node.Node}&service=${Service.ID}`)).Note;
   if (owner === "own") await put(url`/v1/agent/service/deregister/${Service.ID}`);
   else await tellCatalog("deregister", { Node: Node.Node, ServiceID: Service.ID });
   return "";
