@@ -23,6 +23,7 @@ class Status(enum.IntEnum):
     NOT_FOUND = 5
     PERMISSION_DENIED = 7
     RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
     ABORTED = 10
     UNIMPLEMENTED = 12
     INTERNAL = 13
@@ -33,6 +34,7 @@ class Status(enum.IntEnum):
 _NAMES = {
     0: "OK", 1: "Canceled", 2: "Unknown", 3: "InvalidArgument", 8: "ResourceExhausted", 10: "Aborted",
     12: "Unimplemented", 13: "Internal", 14: "Unavailable", 5: "NotFound", 7: "PermissionDenied", 16: "Unauthenticated",
+    9: "FailedPrecondition",
 }  # fmt: skip
 
 
@@ -58,7 +60,7 @@ class MessageCutter:
     """Cuts a body into messages. After an error the stream cannot be used any more."""
 
     def __init__(self, bytes_max: int = MESSAGE_BYTES_MAX) -> None:
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._buffer = bytearray()
 
     @property
@@ -74,8 +76,8 @@ class MessageCutter:
             length = int.from_bytes(self._buffer[1:PREFIX_BYTES], "big")
             if self._buffer[0]:
                 raise GRPCError(Status.UNIMPLEMENTED, "grpc: Decompressor is not installed for grpc-encoding")
-            if length > self._bytes_max:
-                text = f"grpc: received message larger than max ({length} vs. {self._bytes_max})"
+            if length > self.bytes_max:
+                text = f"grpc: received message larger than max ({length} vs. {self.bytes_max})"
                 raise GRPCError(Status.RESOURCE_EXHAUSTED, text)
             end = PREFIX_BYTES + length
             if len(self._buffer) < end:

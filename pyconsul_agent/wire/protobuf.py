@@ -150,6 +150,16 @@ class Text(Field):
         into[self.name] = value.decode("utf-8", "surrogateescape")
 
 
+class Blob(Field):
+    """bytes."""
+
+    def write(self, value: Any) -> bytes:
+        return bytes_field(self.number, value) if value else b""
+
+    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+        into[self.name] = value
+
+
 class Texts(Field):
     """Repeated strings, a tuple or None."""
 

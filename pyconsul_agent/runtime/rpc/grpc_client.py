@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 
 from h2.events import (
     ConnectionTerminated,
@@ -35,6 +36,9 @@ from pyconsul_agent.wire.netrpc import FirstByte
 GREETING_TIMEOUT_S = 10.0
 WAITING_MESSAGES_MAX = 64
 """Replies that nobody has taken yet; with more the server is given no room."""
+CLOSING_S = 1.0
+
+Headers = Sequence[tuple[str, str]]
 
 
 class GRPCPool:
@@ -55,7 +59,7 @@ class GRPCPool:
         return len(self._connections)
 
     async def call(
-        self, server: ServerAddress, path: str, request: bytes, token: str = ""
+        self, server: ServerAddress, path: str, request: bytes, token: str = "", metadata: Headers = ()
     ) -> AsyncGenerator[bytes, None]:
         """The replies, message by message, until the server ends the call well.
 
@@ -63,8 +67,10 @@ class GRPCPool:
         cancels the call.
         """
         connection = await self._connection(server)
-        call = await connection.open(path, f"server.{server.datacenter}", request, token)
+        headers = [*metadata, *([("x-consul-token", token)] if token else [])]
+        call = connection.open(path, f"server.{server.datacenter}", headers)
         try:
+            await connection.send(call, grpc.encode_message(request), end=True)
             while (message := await connection.next(call)) is not None:
                 yield message
         finally:
@@ -123,6 +129,58 @@ class GRPCPool:
                 del self._connections[server]
 
 
+class DuplexCall:
+    """A call whose requests and replies both keep coming. Its methods raise GRPCError."""
+
+    def __init__(self, connection: _Connection, call: _Call) -> None:
+        self._connection = connection
+        self._call = call
+
+    async def send(self, data: bytes, *, end: bool = False) -> None:
+        """Send whole messages, with their prefixes."""
+        await self._connection.send(self._call, data, end=end)
+
+    async def receive(self) -> bytes | None:
+        """Return the next reply, or None after the last."""
+        return await self._connection.next(self._call)
+
+
+@asynccontextmanager
+async def duplex_call(
+    streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
+    clock: Clock,
+    log: Log,
+    authority: str,
+    path: str,
+    reply_bytes_max: int,
+) -> AsyncIterator[DuplexCall]:
+    """Make one call on a connection of its own, and close that afterwards. Raises GRPCError."""
+    connection, tasks = _Connection(*streams, clock), TaskOwner(log)
+
+    async def read() -> None:
+        try:
+            await connection.run()
+        except (ConnectionLost, DecodeError, OSError) as error:
+            log.debug("gRPC connection lost", server=authority, error=str(error))
+
+    tasks.start(read(), "gRPC connection")
+    try:
+        await connection.http.greeted.wait()
+        call = connection.open(path, authority, ())
+        call.cutter.bytes_max, call.waiting_max = reply_bytes_max, 2
+        yield DuplexCall(connection, call)
+        # An orderly end shows the server that all its replies were read. It is not needed for anything else.
+        with suppress(GRPCError, ProtocolError, TimeoutError):
+            async with timeout(CLOSING_S):
+                connection.http.h2.end_stream(call.number)
+                await connection.flush()
+                while await connection.next(call) is not None:
+                    pass
+    finally:
+        connection.http.abort()
+        await tasks.close()
+
+
 class _Call:
     """The replies of a call that have come, and how it ended."""
 
@@ -130,6 +188,7 @@ class _Call:
         self.number = number
         self.cutter = MessageCutter()
         self.waiting: deque[bytes] = deque()
+        self.waiting_max = WAITING_MESSAGES_MAX
         self.withheld = 0
         self.changed = asyncio.Event()
         self.over = False
@@ -163,23 +222,29 @@ class _Connection:
                 call.fail(GRPCError(Status.UNAVAILABLE, "transport is closing"))
             await self.http.close()
 
-    async def open(self, path: str, authority: str, request: bytes, token: str) -> _Call:
+    def open(self, path: str, authority: str, metadata: Headers) -> _Call:
         """Begin a call. Raises GRPCError."""
         http = self.http
         headers = [
             (":method", "POST"), (":scheme", "http"), (":path", path), (":authority", authority),
             ("content-type", "application/grpc"), ("user-agent", "grpc-python-consul"), ("te", "trailers"),
         ]  # fmt: skip
-        if token:
-            headers.append(("x-consul-token", token))
+        if not self.usable:
+            raise GRPCError(Status.UNAVAILABLE, "the server has closed the connection")
         try:
             number = http.h2.get_next_available_stream_id()
-            http.h2.send_headers(number, headers)
-            call = self._calls[number] = _Call(number)
-            await http.send(number, grpc.encode_message(request), end=True)
-        except (ProtocolError, ConnectionLost) as error:
+            http.h2.send_headers(number, [*headers, *metadata])
+        except ProtocolError as error:
             raise GRPCError(Status.UNAVAILABLE, str(error)) from error
+        call = self._calls[number] = _Call(number)
         return call
+
+    async def send(self, call: _Call, data: bytes, *, end: bool) -> None:
+        """Send requests. Raises GRPCError, with the server's own status if it has ended the call."""
+        try:
+            await self.http.send(call.number, data, end=end)
+        except ConnectionLost as error:
+            raise call.error or GRPCError(Status.UNAVAILABLE, str(error)) from error
 
     async def next(self, call: _Call) -> bytes | None:
         """The next reply, None after the last. Raises GRPCError."""
@@ -191,10 +256,10 @@ class _Connection:
             call.changed.clear()
             await call.changed.wait()
         message = call.waiting.popleft()
-        if call.withheld and len(call.waiting) < WAITING_MESSAGES_MAX:
+        if call.withheld and len(call.waiting) < call.waiting_max:
             self.http.credit(call.number, call.withheld)
             call.withheld = 0
-            await self._flush()
+            await self.flush()
         return message
 
     async def end(self, call: _Call) -> None:
@@ -205,9 +270,10 @@ class _Connection:
         self.http.credit(call.number, call.withheld)
         if not call.over:
             self.http.reset(call.number)
-        await self._flush()
+        await self.flush()
 
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
+        """Write what is waiting. Raises GRPCError."""
         try:
             await self.http.flush()
         except ConnectionLost as error:
@@ -263,7 +329,7 @@ class _Connection:
             self.http.credit(number, size)
             self.http.reset(number)
             return
-        if len(call.waiting) < WAITING_MESSAGES_MAX:
+        if len(call.waiting) < call.waiting_max:
             self.http.credit(number, size)
         else:
             call.withheld += size

@@ -25,14 +25,18 @@ CONNECTIONS_PER_ADDRESS_MAX = 512
 """The sidecars of a host share its address, and each has a connection."""
 HANDSHAKE_TIMEOUT_S = 10.0
 UNIX = "unix://"
+TLS_HANDSHAKE, RECORD_HEADER_BYTES = 0x16, 5
 
 ContextNow = Callable[[], ssl.SSLContext | None]
+Claim = Callable[[bytes], "tuple[ssl.SSLContext, GRPCServer] | None"]
+"""From the first record of a TLS connection to another certificate and server for it, if it is not for this port's."""
 
 
 class GRPCPort:
     """`make_server` is called once, for the first connection."""
 
     def __init__(self, net: Net, clock: Clock, log: Log, make_server: Callable[[], GRPCServer]) -> None:
+        self.claim: Claim | None = None
         self._net = net
         self._log = log
         self._throttled = ThrottledLog(clock.monotonic)
@@ -80,23 +84,29 @@ class GRPCPort:
         peer = peer_of(writer)
         name = f"{peer[0]}:{peer[1]}"
         try:
+            server = None
             if tls is not None:
-                reader, writer = await _handshake(reader, writer, tls())
-            self._server = self._server or self._make_server()
-            await self._server.serve(reader, writer, peer)
+                async with timeout(HANDSHAKE_TIMEOUT_S):
+                    hello = await _first_record(reader)
+                    context, server = (self.claim and self.claim(hello)) or (tls(), None)
+                    if context is None:
+                        raise ConnectionError("tls: no certificates configured")
+                    reader, writer = await secure((reader, writer), context, server_side=True, received=hello)
+            if server is None:
+                server = self._server = self._server or self._make_server()
+            await server.serve(reader, writer, peer)
         except (ConnectionLost, ConnectionResetError) as error:
             self._log.debug("gRPC connection lost", peer=name, error=str(error))
         except (DecodeError, OSError) as error:
             self._throttled.say(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
 
 
-async def _handshake(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, context: ssl.SSLContext | None
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    if context is None:
-        raise ConnectionError("tls: no certificates configured")
-    async with timeout(HANDSHAKE_TIMEOUT_S):
-        hello = await reader.read(BUFFERED_BYTES_MAX)
-        if not hello:
+async def _first_record(reader: asyncio.StreamReader) -> bytes:
+    """Read at least the first TLS record, which has the name that the client asks for. Raises ConnectionLost."""
+    data = b""
+    while True:
+        if not (part := await reader.read(BUFFERED_BYTES_MAX)):
             raise ConnectionLost("EOF")
-        return await secure((reader, writer), context, server_side=True, received=hello)
+        data += part
+        if data[0] != TLS_HANDSHAKE or len(data) >= RECORD_HEADER_BYTES + int.from_bytes(data[3:RECORD_HEADER_BYTES]):
+            return data

@@ -56,7 +56,10 @@ class GRPCServer:
         duplex: Mapping[str, DuplexMethod] | None = None,
         unary: Mapping[str, UnaryMethod] | None = None,
         calls_max: int = CALLS_MAX,
+        duplex_bytes_max: int = DUPLEX_REQUEST_BYTES_MAX,
     ) -> None:
+        self.duplex_bytes_max = duplex_bytes_max
+        """It applies once a call has been sent a message. Until then the caller may not be authenticated."""
         self.clock = clock
         self.log = log
         self.methods = methods
@@ -253,6 +256,8 @@ class _Connection:
             if not call.began_answer:
                 call.began_answer = True
                 self._http.h2.send_headers(number, headers)
+                if call.inbox is not None:
+                    call.inbox.cutter.bytes_max = self._server.duplex_bytes_max
             await self._http.send(number, data)
 
         status, text = int(Status.OK), ""
