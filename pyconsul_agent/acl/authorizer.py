@@ -255,6 +255,10 @@ class Authorizer:
         """Changes of it."""
         return self.operator >= WRITE
 
+    def imports_read(self) -> bool:
+        """The rows of all cluster peers. A rule for a local name says nothing about a peer's row of that name."""
+        return self.services.highest >= WRITE or (self.service_read_all() and self.node_read_all())
+
     def peering_read(self) -> bool:
         """Cluster peerings; without a rule of its own, as the operator."""
         return self.peering >= READ

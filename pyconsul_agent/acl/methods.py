@@ -44,6 +44,8 @@ def _writes_key(authorizer: Authorizer, request: KVSRequest) -> bool:
 
 def _reads_asked_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
     """Who asks for proxies or gateways of a service must be allowed to know that one too."""
+    if request.peer_name:
+        return True  # imported rows have a rule of their own, which the query applies
     return not (request.connect or request.ingress) or authorizer.service_read(request.service_name)
 
 
@@ -227,8 +229,13 @@ METHODS: Mapping[str, Access] = {
     "Operator.RaftTransferLeader": OPERATOR_WRITE,
     "Operator.ServerHealth": _AUTOPILOT_READ,
     "Operator.Usage": OPERATOR_READ,
-    "Peering.Imported": VALID,
-    "Peering.List": needs("peering:read"),
+    "Peering.Delete": needs("peering:write"),
+    "Peering.Establish": needs("peering:write"),
+    "Peering.Exchange": ANYONE,
+    "Peering.Exports": needs("mesh:read"),
+    "Peering.GenerateToken": needs("peering:write"),
+    "Peering.Sign": ANYONE,
+    "Peering.States": needs("peering:read"),
     "Peering.TrustBundles": _WRITES_ANY_SERVICE,
     "Order.Finish": needs("node:write", on="node"),
     "Order.Give": VALID.judged("service:write on the service, or node:write for the whole node"),

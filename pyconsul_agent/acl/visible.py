@@ -58,6 +58,8 @@ def sees_check(authorizer: Authorizer, check: HealthCheck) -> bool:
 def sees_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceInfo) -> bool:
     """The node and the service; what a gateway serves may be without an instance."""
     node, service = instance.node, instance.service
+    if service is not None and service.peer_name:
+        return authorizer.imports_read()
     return (node is None or authorizer.node_read(node.node)) and (
         service is None or _sees_named(authorizer, service.service)
     )

@@ -430,8 +430,8 @@ async def _pause(span_s: float, hurry: asyncio.Event) -> None:
 
 
 def can_be_followed(request: ServiceSpecificRequest) -> bool:
-    """Whether a subscription tells what is asked for: none knows of gateways, distances or config entries."""
-    return not request.ingress and not request.source.node and not request.merge_central_config
+    """Whether a subscription tells what is asked for: ours ask for no gateways, distances, config entries or peers."""
+    return not (request.ingress or request.source.node or request.merge_central_config or request.peer_name)
 
 
 def _question(request: RequestT, index: int, wait_s: float) -> RequestT:

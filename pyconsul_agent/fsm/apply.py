@@ -11,12 +11,13 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_agent.errors import ConsulError, DecodeError, RPCError
-from pyconsul_agent.fsm.unknown import NotApplied, OfPeer, read, type_name
+from pyconsul_agent.fsm.unknown import NotApplied, read, type_name
 from pyconsul_agent.record import Record
 from pyconsul_agent.state import (
     config_entry,
     coordinate,
     dropped_data,
+    imports,
     indexes,
     intention,
     kv,
@@ -49,6 +50,7 @@ from pyconsul_agent.structs.requests import (
     TxnRequest,
 )
 from pyconsul_agent.structs.system import SystemMetadataRequest, TombstoneRequest
+from pyconsul_agent.structs.txn import peer_of_op
 from pyconsul_agent.structs.virtual_ip import ManualIPsResponse, ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import decode
 
@@ -56,7 +58,7 @@ ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("A
 LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
 """Of Consul after 1.10: cluster peering, resources, and numbers that only snapshots use."""
 KEPT = frozenset(kind for kind in LATER if kind.name.startswith(("PEERING", "RESOURCE")))
-"""Their rows are kept for snapshots, and not served."""
+"""Their rows are stored as the protobuf messages that they are in the log (`fsm.opaque`)."""
 NO_OPERATION = (LATER - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
 """Known commands that are not implemented here, or by nobody. Only a note of them remains."""
 
@@ -75,12 +77,19 @@ Handler = Callable[[Txn, bytes], Any]
 
 
 def _register(txn: Txn, body: bytes) -> None:
-    registration.register(txn, read(txn, RegisterRequest, body))
+    request = read(txn, RegisterRequest, body)
+    if imports.peers_named(request):
+        imports.register(txn, request)
+    else:
+        registration.register(txn, request)
 
 
 def _deregister(txn: Txn, body: bytes) -> None:
     request = read(txn, DeregisterRequest, body)
-    registration.deregister(txn, request.node, request.service_id, request.check_id)
+    if request.peer_name:
+        imports.deregister(txn, request)
+    else:
+        registration.deregister(txn, request.node, request.service_id, request.check_id)
 
 
 def _kvs(txn: Txn, body: bytes) -> bool | None:
@@ -156,8 +165,16 @@ def _prepared_query(txn: Txn, body: bytes) -> None:
         raise RPCError(f"Invalid PreparedQuery operation '{request.op}'")
 
 
-def _txn(txn: Txn, body: bytes) -> transactions.Outcome:
-    return transactions.run(txn, read(txn, TxnRequest, body).ops or ())
+def _txn(txn: Txn, body: bytes) -> transactions.Outcome | None:
+    ops = read(txn, TxnRequest, body).ops or ()
+    if not any(map(peer_of_op, ops)):
+        return transactions.run(txn, ops)
+    # The only transaction on imported rows is the one by which Consul's leader clears a peering that has ended.
+    for op in ops:
+        if op.kv is not None or op.node is None or op.node.verb != "delete" or not op.node.node.peer_name:
+            raise NotApplied("transactions on nodes and services of cluster peers")
+        imports.ImportedNode(txn, op.node.node.peer_name, op.node.node.node).delete()
+    return None
 
 
 def _autopilot(txn: Txn, body: bytes) -> bool | None:
@@ -271,26 +288,15 @@ def _kept(kind: int) -> Handler:
     return handler
 
 
-def _local_or_imported(kind: int, local: Handler) -> Handler:
-    def handler(txn: Txn, body: bytes) -> Any:
-        try:
-            return local(txn, body)
-        except OfPeer:
-            txn.undo()  # notes of unknown fields, which an imported row keeps
-            return _kept(kind)(txn, body)
-
-    return handler
-
-
 HANDLERS: dict[int, Handler] = {
-    CommandType.REGISTER: _local_or_imported(CommandType.REGISTER, _register),
-    CommandType.DEREGISTER: _local_or_imported(CommandType.DEREGISTER, _deregister),
+    CommandType.REGISTER: _register,
+    CommandType.DEREGISTER: _deregister,
     CommandType.KVS: _kvs,
     CommandType.SESSION: _session,
     CommandType.TOMBSTONE: _tombstone,
     CommandType.COORDINATES: _coordinates,
     CommandType.PREPARED_QUERY: _prepared_query,
-    CommandType.TXN: _local_or_imported(CommandType.TXN, _txn),
+    CommandType.TXN: _txn,
     CommandType.AUTOPILOT: _autopilot,
     CommandType.INTENTION: _intention,
     CommandType.CONNECT_CA: _connect_ca,

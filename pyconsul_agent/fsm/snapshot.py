@@ -1,7 +1,7 @@
 """Writes and reads the state as a stream of typed records: the content of raft snapshots and `snapshot save`.
 
 The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Those
-of cluster peering and resources are only kept (`fsm.opaque`). What stands behind which gateway is in no record: it
+of peerings and resources are stored as they come (`fsm.opaque`). What stands behind which gateway is in no record: it
 follows from the others, and is worked out when all have been read.
 """
 
@@ -17,6 +17,7 @@ from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
 from pyconsul_agent.state.key_expiry import Expiry
+from pyconsul_agent.state.imports import checks_of
 from pyconsul_agent.state.registration import node_of
 from pyconsul_agent.state.store import (
     INDEX_TABLE,
@@ -27,11 +28,14 @@ from pyconsul_agent.state.store import (
     Store,
     Tombstone,
     check_key,
+    peer_index,
+    peer_key,
     row_id,
     service_index,
     service_key,
 )
 from pyconsul_agent.state.table import fold, join
+from pyconsul_agent.state.watch import IMPORTED
 from pyconsul_agent.structs.base import converted, wire
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceName
 from pyconsul_agent.structs.commands import CommandType
@@ -104,7 +108,8 @@ def _records(image: Image, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]
     yield from _opaque(image, OPAQUE_FIRST)
     for request in _registrations(image):
         yield CommandType.REGISTER, encode(request)
-    yield from _opaque(image, (CommandType.REGISTER,))
+    for request in _registrations(image, IMPORTED):
+        yield CommandType.REGISTER, encode(request)
     for row in _sorted(image, "coordinates"):
         yield CommandType.COORDINATES, encode([row])
     for row in _sorted(image, "sessions"):
@@ -169,19 +174,21 @@ def _opaque(image: Image, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]
                 yield kind, row.body
 
 
-def _registrations(image: Image) -> Iterator[RegisterRequest]:
+def _registrations(image: Image, prefix: str = "") -> Iterator[RegisterRequest]:
+    """Yield the rows of the local catalog, or with the prefix `IMPORTED` those of cluster peers."""
     services: dict[bytes, list[ServiceRow]] = {}
     checks: dict[bytes, list[Any]] = {}
-    for row in _sorted(image, "services"):
-        services.setdefault(fold(row.node), []).append(row)
-    for row in _sorted(image, "checks"):
-        checks.setdefault(fold(row.node), []).append(row)
-    for node in _sorted(image, "nodes"):
+    for row in _sorted(image, f"{prefix}services"):
+        services.setdefault(peer_key(row.service.peer_name, row.node), []).append(row)
+    for row in _sorted(image, f"{prefix}checks"):
+        checks.setdefault(peer_key(row.peer_name, row.node), []).append(row)
+    for node in _sorted(image, f"{prefix}nodes"):
+        key = peer_key(node.peer_name, node.node)
         base = converted(node, RegisterRequest, node_meta=node.meta)
         yield base
-        for service in services.get(fold(node.node), ()):
+        for service in services.get(key, ()):
             yield replace(base, service=service.service)
-        for check in checks.get(fold(node.node), ()):
+        for check in checks.get(key, ()):
             yield replace(base, check=check)
 
 
@@ -271,8 +278,11 @@ class _Loader:
 
     def _index(self, value: Any) -> None:
         index = build(IndexEntry, value)
-        name = index.key.removeprefix(LOCAL_PEER)
+        name, peer = index.key.removeprefix(LOCAL_PEER), ""
+        if name.startswith("peer.") and ":" in name:
+            peer, _, name = name.removeprefix("peer.").partition(":")
         name = name.lower() if name.startswith(node_index.PREFIX) else name
+        name = peer_index(peer, name) if peer else name
         self._set_index(name, max(index.value, self.store.index(name)))
 
     def _virtual_ip(self, value: Any) -> None:
@@ -311,10 +321,10 @@ class _Loader:
         self.tables.index.put(name.encode("utf-8", "surrogateescape"), value)
 
     def _registration(self, value: Any) -> None:
-        if type(value) is dict and value.get(b"PeerName"):
-            self._keep(CommandType.REGISTER, value)
-            return
         request = self._build(RegisterRequest, value)
+        if request.peer_name:
+            self._imported(request)
+            return
         name = request.node
         if (request.service is None and request.check is None) or self.tables.nodes.get(fold(name)) is None:
             self.tables.nodes.put(fold(name), self._dated(node_of(request)))
@@ -323,6 +333,19 @@ class _Loader:
             self.tables.services.put(service_key(name, request.service.id), row)
         for check in ((request.check,) if request.check else ()) + (request.checks or ()):
             self.tables.checks.put(check_key(check.node, check.check_id), self._dated(check))
+
+    def _imported(self, request: RegisterRequest) -> None:
+        tables, peer, name = self.tables, request.peer_name, request.node
+        is_only_node = request.service is None and request.check is None
+        if is_only_node or tables.imported_nodes.get(peer_key(peer, name)) is None:
+            tables.imported_nodes.put(peer_key(peer, name), self._dated(node_of(request)))
+        if request.service is not None:
+            row = ServiceRow(name, self._dated(replace(request.service, peer_name=peer)))
+            tables.imported_services.put(peer_key(peer, name, request.service.id), row)
+        for check in checks_of(request):
+            tables.imported_checks.put(
+                peer_key(peer, name, check.check_id), self._dated(replace(check, peer_name=peer))
+            )
 
     def _dated(self, row: RowT) -> RowT:
         """Rows of old versions have no indexes; they get the snapshot's."""

@@ -17,23 +17,17 @@ from pyconsul_agent.wire.unknown_fields import build_noting_unknown
 
 T = TypeVar("T")
 
-IMPORTED = "nodes and services of cluster peers"
-
 
 class NotApplied(RPCError):
     """A command is passed over whole; the text names what it is about."""
-
-
-class OfPeer(NotApplied):
-    """A command names a cluster peer, so it is not about the local catalog."""
 
 
 def read(txn: Txn, form: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
     request, lost = build_noting_unknown(form, unpack(body), lost_only=True)
     for name in lost:
-        if name.endswith(".PeerName"):  # without it, the command would change a local node of the same name
-            raise OfPeer(IMPORTED)
+        if name.endswith(".PeerName"):  # without it, the command would change a local row of the same name
+            raise NotApplied(f"commands with {name}")
         dropped_data.note(txn, f"field {name}")
     return request
 

@@ -33,11 +33,11 @@ from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.forward import LeaderNotTracked
-from pyconsul_agent.server.later_requests import AsksPeer, decode_call
+from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard
 from pyconsul_agent.structs.base import Duration, duration
-from pyconsul_agent.structs.methods import PEERING_IMPORTED, Method, Where
-from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
+from pyconsul_agent.structs.methods import Method, Where
+from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
 from pyconsul_agent.structs.slices import LARGE, rows_in
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.call_fields import token_and_datacenter
@@ -144,14 +144,6 @@ class Dispatcher:
             if len(body) > CALL_BYTES_FREE and (passed := await self._screened(endpoint.method, body)) is not None:
                 return passed
             request = decode_call(endpoint.method, body)
-        except AsksPeer:
-            asked = msgpack.decode(DCSpecificRequest, body)
-            if asked.datacenter not in ("", self._datacenter):
-                raise
-            if not self._leadership.is_leader:
-                return await self._forwarder.to_leader(method_name, body)
-            nothing = await self.call(PEERING_IMPORTED, asked)
-            return msgpack.encode(nothing)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from error
         outcome = await self._answer(endpoint, request, body)

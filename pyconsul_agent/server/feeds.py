@@ -21,6 +21,7 @@ from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.state import acl, health
 from pyconsul_agent.state.catalog import connect_index
 from pyconsul_agent.state.changed_nodes import node_of
+from pyconsul_agent.state.peer_catalog import peer_catalog, watch_at_peer
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
@@ -40,7 +41,8 @@ IDLE_S = 60.0
 """How long a feed goes on that nobody reads, for readers who come back."""
 
 
-Key = tuple[Topic, str, Authorizer]
+Key = tuple[Topic, str, Authorizer, str]
+"""Topic, service, rights, cluster peer."""
 
 
 class Interrupted(RPCError):
@@ -97,8 +99,11 @@ class Reader:
 class Feed:
     """The instances of one service as one topic has them, for those who have the same `rights`."""
 
-    def __init__(self, store: Store, topic: Topic, name: str, rights: Authorizer, share: Callable[[], int]) -> None:
+    def __init__(
+        self, store: Store, topic: Topic, name: str, rights: Authorizer, share: Callable[[], int], peer: str = ""
+    ) -> None:
         self.rights = rights
+        self._peer = peer
         self._store = store
         self._name = name
         self._connect = topic is Topic.SERVICE_HEALTH_CONNECT
@@ -142,8 +147,7 @@ class Feed:
         """The index and one encoded event per instance, by node and service ID, as they are at the first step."""
         if not self._rows:
             # The index of what is not there goes on with that of the catalog, which nobody watches for it.
-            view = view_of(self._store, self.rights)
-            index, _ = health.service_nodes(view, WatchSet(), self._name, connect=self._connect)
+            index, _ = health.service_nodes(self._view(), WatchSet(), self._name, connect=self._connect)
             self.index = self._index_of(index)
         index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
         return index, (yield from mapped(sorted(rows), lambda key: encode_event(index, rows[key].part())))
@@ -195,8 +199,11 @@ class Feed:
         """Bring the view up to date; the differences as parts of an event."""
         if self._token is not None:
             self._store.watchers.unregister(self._token)
-        watch, view = WatchSet(), view_of(self._store, self.rights)
+        watch, view = WatchSet(), self._view()
         index, found = health.service_nodes(view, watch, self._name, connect=self._connect)
+        if self._peer:
+            watch, looked_at = WatchSet(), watch
+            watch_at_peer(watch, self._peer, looked_at)
         self._token = self._store.watchers.register(watch, self._changed)
         if self._token is None:
             raise TooManyFeeds("too many watchers")
@@ -210,12 +217,17 @@ class Feed:
         They do while all instances have one name and one of them stays: hence fewer changes than nodes.
         """
         nodes = self._store.changed_nodes.since(self._looked_at, at_most=len(self._rows) - 1)
-        if nodes is None or self._sole_name is None or self._has_gateways():
+        if self._peer or nodes is None or self._sole_name is None or self._has_gateways():
             return None
         found = health.service_on_nodes(self._store, self._name, nodes, connect=self._connect)
         if _names(found) - {self._sole_name}:
             return None
         return self._replace(nodes, found, self._store.index(f"service.{self._sole_name}"))
+
+    def _view(self) -> Store:
+        if self._peer:
+            return peer_catalog(self._store, self._peer, is_hidden=not self.rights.imports_read())
+        return view_of(self._store, self.rights)
 
     def _has_gateways(self) -> bool:
         mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._connect else ()
@@ -223,7 +235,7 @@ class Feed:
 
     def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
         """Put `found` in the place of what the view has on `nodes`; the differences, encoded when they are taken."""
-        if self.rights is not MANAGE:
+        if self.rights is not MANAGE and not self._peer:
             found = [instance for instance in found if self._shows(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
         new, respelled = [], []
@@ -244,7 +256,7 @@ class Feed:
 
     def _index_of(self, of_instances: int) -> int:
         """The index that a query of the same instances has."""
-        return max(1, connect_index(self._store, of_instances) if self._connect else of_instances)
+        return max(1, connect_index(self._view(), of_instances) if self._connect else of_instances)
 
     def _shows(self, instance: CheckServiceNode) -> bool:
         """Who asks for proxies of a service must be allowed to know that one too."""
@@ -286,14 +298,14 @@ class Feeds:
         return len(self._feeds)
 
     @contextmanager
-    def read(self, topic: Topic, name: str, rights: Authorizer) -> Iterator[tuple[Feed, Reader]]:
+    def read(self, topic: Topic, name: str, rights: Authorizer, peer: str = "") -> Iterator[tuple[Feed, Reader]]:
         """A feed, as it is now, and a position at its end. Raises TooManyFeeds."""
         if self._watcher is None and rights is not MANAGE:
             watch = WatchSet()
             for table in acl.DECIDING:
                 watch.table(table)
             self._watcher = self._store.watchers.register(watch, self._wake)
-        key = (topic, name, rights)
+        key = (topic, name, rights, peer)
         feed = self._open(key)
         reader = Reader(feed)
         feed.readers[reader] = None
@@ -333,7 +345,8 @@ class Feeds:
                 return feed
         elif len(self._feeds) >= FEEDS_MAX:
             self._make_room()
-        self._feeds[key] = Feed(self._store, *key, self._share)
+        topic, name, rights, peer = key
+        self._feeds[key] = Feed(self._store, topic, name, rights, self._share, peer)
         return self._feeds[key]
 
     def _make_room(self) -> None:

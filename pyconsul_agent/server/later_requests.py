@@ -20,10 +20,6 @@ _MAY_SELECT = patterns.pattern(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-
 """One of these keys before a value that is not empty: spares all other reads the search for unknown fields."""
 
 
-class AsksPeer(RPCError):
-    """A read of the catalog names a cluster peer. A leader of Consul can answer it; ours has no rows for it."""
-
-
 def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
     """The request in `body`. Raises DecodeError.
 
@@ -34,8 +30,5 @@ def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
     request, unknown = build_noting_unknown(method.request, unpack(body))
     names = [name for name in unknown if method.write or name.endswith(SELECTORS)]
     if names:
-        of_peer = method.is_read and all(name.endswith("Request.PeerName") for name in names)
-        raise (AsksPeer if of_peer else RPCError)(
-            f"{method.name}: this server does not support {', '.join(names[:NAMED_MAX])}"
-        )
+        raise RPCError(f"{method.name}: this server does not support {', '.join(names[:NAMED_MAX])}")
     return request

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import NoReturn
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import RightEnded, TokenResolver, effective_secret
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.opaque.imported import has_service
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.dispatch import RESTORING
@@ -23,7 +20,6 @@ from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooMan
 from pyconsul_agent.state.rights import basis_of
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
-from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.subscribe import (
     CLOSED,
@@ -35,7 +31,6 @@ from pyconsul_agent.wire.subscribe import (
 
 SEND_BYTES = 16 * 1024
 """Of small messages so many go together."""
-PEER_POLL_S = 10.0
 
 Remote = Callable[[SubscribeRequest], AsyncGenerator[bytes, None]]
 """The same subscription at a server of another datacenter, message by message. Raises RPCError."""
@@ -81,28 +76,13 @@ class Subscriptions:
             rights = await self._rights(request.token)
         except RPCError as error:
             raise GRPCError(Status.UNKNOWN, str(error)) from None
-        if request.peer_name:
-            await self._of_peer(request, rights, send)
         try:
-            with self._feeds.read(topic, request.key, rights) as (feed, reader):
+            with self._feeds.read(topic, request.key, rights, request.peer_name) as (feed, reader):
                 await self._follow(request, feed, reader, send)
         except (Interrupted, RightEnded):
             raise GRPCError(Status.ABORTED, CLOSED) from None
         except TooManyFeeds as error:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
-
-    async def _of_peer(self, request: SubscribeRequest, rights: Authorizer, send: Send) -> NoReturn:
-        """No instances, for as long as the caller listens. Raises GRPCError where that would be untrue."""
-
-        def is_imported() -> bool:
-            return rights.service_read(request.key) and has_service(self._store.tables, request.peer_name, request.key)
-
-        if is_imported():
-            raise GRPCError(Status.INVALID_ARGUMENT, Unsupported.PEER_QUERY.refusal())
-        await _send_all([encode_new_snapshot()] * bool(request.index) + [encode_end_of_snapshot(1)], send)
-        while not is_imported():
-            await sleep(PEER_POLL_S)
-        raise GRPCError(Status.ABORTED, CLOSED)
 
     async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
         changed_at = basis_of(self._store, effective_secret(request.token)).changed_at  # older views had other rights

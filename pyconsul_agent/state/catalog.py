@@ -259,6 +259,7 @@ def service_node(store: Store, row: ServiceRow) -> ServiceNode:
         service_port=service.port,
         service_ports=service.ports,
         service_locality=service.locality,
+        peer_name=service.peer_name,
         service_socket_path=service.socket_path,
         service_enable_tag_override=service.enable_tag_override,
         service_proxy=service.proxy,

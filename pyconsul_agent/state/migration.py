@@ -67,9 +67,6 @@ def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     for method in tables.acl_auth_methods.scan():
         if method.type not in unsupported.AUTH_METHODS:
             yield Unsupported.AUTH_METHOD, method.name
-    for query in tables.prepared_queries.scan():
-        if any(target.peer for target in query.service.failover.targets or ()):
-            yield Unsupported.PEER_QUERY, query.name or query.service.service  # its ID is a secret
 
 
 def _of_entry(entry: ConfigEntry, has_gateways: bool) -> Iterator[Unsupported]:

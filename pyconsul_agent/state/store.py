@@ -19,7 +19,7 @@ from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.key_expiry import Expiry, KeyExpiries
 from pyconsul_agent.state.recorder import Cleared, Recorder, Replaced
 from pyconsul_agent.state.table import Table, fold, join
-from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
+from pyconsul_agent.state.watch import IMPORTED, WATCHED_INDEXES, Changes, Touch, WatchRegistry
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.config_kinds import ConfigEntry, related_services
@@ -42,6 +42,7 @@ if TYPE_CHECKING:  # their modules are read by the first command that needs them
 RowT = TypeVar("RowT")
 
 INDEX_TABLE = "index"
+PEERING_INDEX = "peering"
 LOCK_DELAY_MAX_S = 60.0
 UUIDS_CACHED = 1024
 SINGLETON = b""
@@ -52,7 +53,8 @@ KV, CATALOG = "kv", "catalog"
 _UUID = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _KV_TOUCHES = frozenset({"kvs", "tombstones"})
 _KV_INDEXES = frozenset({b"kvs", b"tombstones"})
-_NOT_OF_KV = frozenset({"nodes", "services", "checks", "coordinates", INDEX_TABLE})
+_CATALOG_TABLES = ("nodes", "services", "checks")
+_NOT_OF_KV = frozenset({*_CATALOG_TABLES, *(IMPORTED + name for name in _CATALOG_TABLES), "coordinates", INDEX_TABLE})
 
 
 class ServiceRow(Record):
@@ -71,12 +73,12 @@ class Tombstone(Record):
 
 
 class OpaqueRecord(Record):
-    """A snapshot record of a kind that this server carries but does not serve: type byte and msgpack value."""
+    """A snapshot record that is stored undecoded: type byte and msgpack value."""
 
     kind: int
     body: bytes
     what: str
-    """For operators."""
+    """What operators are told is kept without effect. It is empty for the rows of peerings, which are served."""
     aliases: tuple[bytes, ...] = ()
     """What commands may find it by, beside its key."""
 
@@ -134,6 +136,16 @@ def check_key(node: str, check_id: str) -> bytes:
 def node_prefix(node: str) -> bytes:
     """Prefix of all keys of a node's services, checks and coordinates."""
     return fold(node) + b"\0"
+
+
+def peer_key(peer: str, *names: str) -> bytes:
+    """Key, or key of a secondary index, in a table of imported rows."""
+    return join(fold(peer), *map(fold, names))
+
+
+def peer_index(peer: str, name: str) -> str:
+    """Name of a peer's own entry in the index table."""
+    return f"peer.{peer.lower()}:{name}"
 
 
 def service_index(name: str) -> str:
@@ -229,6 +241,26 @@ class Tables:
             },
         )
         """By `check_key`: node, check ID. `service_id` is empty for a check of the node itself."""
+        self.imported_nodes: Table[Node] = Table(
+            f"{IMPORTED}nodes", {"id": lambda row: (peer_key(row.peer_name, row.id),) if row.id else ()}
+        )
+        """As `nodes`, with the peer in front of each key and index key. The next two tables follow the same rule."""
+        self.imported_services: Table[ServiceRow] = Table(
+            f"{IMPORTED}services",
+            {
+                "name": lambda row: (peer_key(row.service.peer_name, row.service.service),),
+                "kind": lambda row: (peer_key(row.service.peer_name, row.service.kind),),
+                "connect": lambda row: [join(fold(row.service.peer_name), name) for name in connect_names(row)],
+            },
+        )
+        self.imported_checks: Table[HealthCheck] = Table(
+            f"{IMPORTED}checks",
+            {
+                "service": lambda row: (peer_key(row.peer_name, row.service_name),) if row.service_name else (),
+                "status": lambda row: (peer_key(row.peer_name, row.status),),
+                "node_service": lambda row: (peer_key(row.peer_name, row.node, row.service_id),),
+            },
+        )
         self.kvs: Table[DirEntry] = Table("kvs", {"session": lambda row: (row_id(row.session),) if row.session else ()})
         """By the key's own bytes. `session` is the holder of the lock, or empty. A write that changes nothing keeps the
         row's `modify_index`."""
@@ -294,9 +326,9 @@ class Tables:
         self.free_virtual_ips: Table[FreeVirtualIP] = Table("free-virtual-ips")
         """At most two rows: the counter, and the address that was released last."""
         self.opaque: Table[OpaqueRecord] = Table(
-            "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (raw(row.what),)}
+            "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (raw(row.what),) if row.what else ()}
         )
-        """Records that are kept only to be written into snapshots again."""
+        """Snapshot records that are stored undecoded."""
 
     def all(self) -> list[Table[Any]]:
         """Every table, the index table first."""
@@ -376,6 +408,8 @@ class Store:
         """Counts restores. A table or a position in `changed_nodes` taken under another generation is out of date."""
         self.on_replaced: Callable[[], None] | None = None
         """Hears of a restore that takes the place of some state, as that of a server's start does not."""
+        self.on_peerings_changed: Callable[[], None] = lambda: None
+        """Hears of each command about peerings while it is applied, and of each restore."""
         self.splits: dict[str, int] = {}
         """A way in which Consul's servers apply a command otherwise (`state.mixed_servers`) -> the first index at
         which that happened since the last restore."""
@@ -451,6 +485,7 @@ class Store:
         self.generation += 1
         self._versions = {part: version + 1 for part, version in self._versions.items()}
         self.watchers.wake_all()
+        self.on_peerings_changed()
 
     def _closed(self) -> None:
         self._open = False

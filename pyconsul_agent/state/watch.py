@@ -22,7 +22,16 @@ WATCHERS_MAX = 65_536
 Touch = tuple[str, bytes]
 """(table name, key)"""
 
-WATCHED_INDEXES = {"services": ("name", "connect"), "checks": ("service", "status"), "gateway-services": ("service",)}
+IMPORTED = "imported-"
+"""Starts the names of the tables with the nodes, services and checks of cluster peers."""
+
+WATCHED_INDEXES = {
+    "services": ("name", "connect"),
+    "checks": ("service", "status"),
+    "gateway-services": ("service",),
+    f"{IMPORTED}services": ("name", "connect"),
+    f"{IMPORTED}checks": ("service", "status"),
+}
 """Secondary indexes by table. A commit touches their keys too, as rows of `<table>.<index>`."""
 
 

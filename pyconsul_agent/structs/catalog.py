@@ -32,6 +32,8 @@ class Node(GoStruct):
     node: str = wire("Node", default="")
     address: str = wire("Address", default="")
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
+    """The cluster peer from which the row was imported. Services and checks have this field too."""
     tagged_addresses: Mapping[str, str] | None = wire("TaggedAddresses", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None)
     locality: Locality | None = later("Locality", default=None)
@@ -148,11 +150,20 @@ class ConnectProxyConfig(GoStruct):
     access_logs: AccessLogsConfig = later("AccessLogs", default=AccessLogsConfig(), snake=True)
 
 
+class PeeringServiceMeta(GoStruct):
+    """How to call a service of the mesh that was imported from a cluster peer."""
+
+    sni: tuple[str, ...] | None = wire("SNI", default=None, json_omit=True)
+    spiffe_id: tuple[str, ...] | None = wire("SpiffeID", default=None, json_omit=True)
+    protocol: str = wire("Protocol", default="", json_omit=True)
+
+
 class ServiceConnect(GoStruct):
     """The `connect` block of a service: native support of the mesh, or a sidecar to register."""
 
     native: bool = wire("Native", default=False, json_omit=True)
     sidecar_service: ServiceDefinition | None = wire("SidecarService", default=None, json_omit=True, snake=True)
+    peer_meta: PeeringServiceMeta | None = later("PeerMeta", default=None, key="", imported_only=True)
 
 
 class ServiceDefinition(GoStruct):
@@ -197,6 +208,7 @@ class NodeService(GoStruct):
     proxy: ConnectProxyConfig = wire("Proxy", default=ConnectProxyConfig())
     connect: ServiceConnect = wire("Connect", default=ServiceConnect())
     locally_registered_as_sidecar: bool = wire("LocallyRegisteredAsSidecar", default=False, json_hidden=True)
+    peer_name: str = later("PeerName", default="")
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -241,6 +253,7 @@ class ServiceNode(GoStruct):
     service_proxy: ConnectProxyConfig = wire("ServiceProxy", default=ConnectProxyConfig())
     service_connect: ServiceConnect = wire("ServiceConnect", default=ServiceConnect())
     service_locality: Locality | None = later("ServiceLocality", default=None)
+    peer_name: str = later("PeerName", default="")
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
@@ -69,6 +69,7 @@ class HealthCheck(GoStruct):
     interval: str = wire("Interval", default="")
     timeout: str = wire("Timeout", default="")
     exposed_port: int = wire("ExposedPort", default=0)
+    peer_name: str = later("PeerName", default="")
     definition: HealthCheckDefinition = wire("Definition", default=HealthCheckDefinition())
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
@@ -104,6 +105,7 @@ class NodeInfo(GoStruct, HoldsRows):
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
     address: str = wire("Address", default="")
+    peer_name: str = later("PeerName", default="")
     tagged_addresses: Mapping[str, str] | None = wire("TaggedAddresses", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None)
     services: tuple[NodeService, ...] | None = wire("Services", default=None)
@@ -117,3 +119,12 @@ class ServiceInfo(GoStruct):
     service: NodeService | None = wire("Service", default=None)
     checks: tuple[HealthCheck, ...] | None = wire("Checks", default=None)
     gateway_service: GatewayService | None = wire("GatewayService", default=None)
+
+
+def of_peer(rows: Sequence[CheckServiceNode], peer: str) -> Sequence[CheckServiceNode]:
+    """Return the rows of a reply, unless they are local although `peer` was asked for.
+
+    Servers before Consul 1.13 ignore the name of a peer.
+    """
+    is_local = bool(rows) and rows[0].service is not None and not rows[0].service.peer_name
+    return () if peer and is_local else rows

@@ -171,6 +171,8 @@ class Method(Record, Generic[RequestT, ReplyT]):
     """Under which name its time is measured where it is carried out; most are not."""
     is_ours: bool = False
     """Whether a client asks its other servers when one does not know the method, as those of Consul do not."""
+    reads_peers: bool = False
+    """Whether `peer_name` in the request selects the rows that were imported from that cluster peer."""
     is_read: bool = False
     """Whether it takes `QueryOptions`: such calls are counted as queries, and tried again when a leader is lost."""
     is_shared: bool = False
@@ -184,13 +186,15 @@ class Method(Record, Generic[RequestT, ReplyT]):
 CATALOG_DEREGISTER = Method("Catalog.Deregister", DeregisterRequest, Empty, write=True, metric="catalog.deregister")
 CATALOG_GATEWAY_SERVICES = Method("Catalog.GatewayServices", ServiceSpecificRequest, IndexedGatewayServices)
 CATALOG_LIST_DATACENTERS = Method("Catalog.ListDatacenters", DatacentersRequest, list[str], where=Where.LOCAL)
-CATALOG_LIST_NODES = Method("Catalog.ListNodes", DCSpecificRequest, IndexedNodes)
-CATALOG_LIST_SERVICES = Method("Catalog.ListServices", DCSpecificRequest, IndexedServices)
-CATALOG_NODE_SERVICES = Method("Catalog.NodeServices", NodeSpecificRequest, IndexedNodeServices)
-CATALOG_NODE_SERVICE_LIST = Method("Catalog.NodeServiceList", NodeSpecificRequest, IndexedNodeServiceList)
+CATALOG_LIST_NODES = Method("Catalog.ListNodes", DCSpecificRequest, IndexedNodes, reads_peers=True)
+CATALOG_LIST_SERVICES = Method("Catalog.ListServices", DCSpecificRequest, IndexedServices, reads_peers=True)
+CATALOG_NODE_SERVICES = Method("Catalog.NodeServices", NodeSpecificRequest, IndexedNodeServices, reads_peers=True)
+CATALOG_NODE_SERVICE_LIST = Method(
+    "Catalog.NodeServiceList", NodeSpecificRequest, IndexedNodeServiceList, reads_peers=True
+)
 CATALOG_REGISTER = Method("Catalog.Register", RegisterRequest, Empty, write=True, metric="catalog.register")
-CATALOG_SERVICE_LIST = Method("Catalog.ServiceList", DCSpecificRequest, IndexedServiceList)
-CATALOG_SERVICE_NODES = Method("Catalog.ServiceNodes", ServiceSpecificRequest, IndexedServiceNodes)
+CATALOG_SERVICE_LIST = Method("Catalog.ServiceList", DCSpecificRequest, IndexedServiceList, reads_peers=True)
+CATALOG_SERVICE_NODES = Method("Catalog.ServiceNodes", ServiceSpecificRequest, IndexedServiceNodes, reads_peers=True)
 CATALOG_VIRTUAL_IP = Method("Catalog.VirtualIPForService", ServiceSpecificRequest, str)
 CONFIG_ENTRY_APPLY = Method("ConfigEntry.Apply", ConfigEntryRequest, bool, where=Where.PRIMARY, write=True)
 CONFIG_ENTRY_DELETE = Method(
@@ -218,12 +222,12 @@ FEDERATION_STATE_LIST = Method("FederationState.List", DCSpecificRequest, Indexe
 FEDERATION_STATE_LIST_MESH_GATEWAYS = Method(
     "FederationState.ListMeshGateways", DCSpecificRequest, DatacenterIndexedCheckServiceNodes
 )
-HEALTH_CHECKS_IN_STATE = Method("Health.ChecksInState", ChecksInStateRequest, IndexedHealthChecks)
+HEALTH_CHECKS_IN_STATE = Method("Health.ChecksInState", ChecksInStateRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_EXTERNAL_CHECKS = Method("Health.ExternalChecks", NodeSpecificRequest, IndexedExternalChecks)
 """Ours."""
-HEALTH_NODE_CHECKS = Method("Health.NodeChecks", NodeSpecificRequest, IndexedHealthChecks)
-HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, IndexedHealthChecks)
-HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes)
+HEALTH_NODE_CHECKS = Method("Health.NodeChecks", NodeSpecificRequest, IndexedHealthChecks, reads_peers=True)
+HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, IndexedHealthChecks, reads_peers=True)
+HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes, reads_peers=True)
 HISTORY_CHANGES = Method("History.Changes", ChangesRequest, IndexedChanges, is_ours=True)
 HISTORY_FORGET = Method("History.Forget", ForgetRequest, ForgetReply, write=True, is_ours=True)
 HISTORY_FORGET_TREE = Method("History.ForgetTree", ForgetRequest, ForgetReply, write=True, is_ours=True)
@@ -258,10 +262,10 @@ INTERNAL_KEYRING_OPERATION = Method(
 )
 INTERNAL_METRICS_HISTORY = Method("Internal.MetricsHistory", DCSpecificRequest, MetricsHistory, may_be_stale=False)
 """Ours."""
-INTERNAL_NODE_DUMP = Method("Internal.NodeDump", DCSpecificRequest, IndexedNodeDump)
-INTERNAL_NODE_INFO = Method("Internal.NodeInfo", NodeSpecificRequest, IndexedNodeDump)
+INTERNAL_NODE_DUMP = Method("Internal.NodeDump", DCSpecificRequest, IndexedNodeDump, reads_peers=True)
+INTERNAL_NODE_INFO = Method("Internal.NodeInfo", NodeSpecificRequest, IndexedNodeDump, reads_peers=True)
 INTERNAL_PEERED_UPSTREAMS = Method("Internal.PeeredUpstreams", DCSpecificRequest, IndexedPeeredServiceList)
-INTERNAL_SERVICE_DUMP = Method("Internal.ServiceDump", ServiceDumpRequest, IndexedNodesWithGateways)
+INTERNAL_SERVICE_DUMP = Method("Internal.ServiceDump", ServiceDumpRequest, IndexedNodesWithGateways, reads_peers=True)
 INTERNAL_SERVICE_GATEWAYS = Method("Internal.ServiceGateways", ServiceSpecificRequest, IndexedCheckServiceNodes)
 INTERNAL_SERVICE_TOPOLOGY = Method("Internal.ServiceTopology", ServiceSpecificRequest, IndexedServiceTopology)
 KVS_APPLY = Method("KVS.Apply", KVSRequest, bool, write=True, metric="kvs.apply")
@@ -291,8 +295,13 @@ OPERATOR_RAFT_TRANSFER_LEADER = Method("Operator.RaftTransferLeader", TransferLe
 """Ours; Consul asks for it by gRPC."""
 OPERATOR_SERVER_HEALTH = Method("Operator.ServerHealth", DCSpecificRequest, AutopilotHealthReply, may_be_stale=False)
 OPERATOR_USAGE = Method("Operator.Usage", OperatorUsageRequest, Usage)
-PEERING_IMPORTED = Method("Peering.Imported", DCSpecificRequest, QueryMeta, where=Where.LOCAL)
-PEERING_LIST = Method("Peering.List", DCSpecificRequest, IndexedMessages, where=Where.LOCAL)
+PEERING_DELETE = Method("Peering.Delete", PeeringRequest, Empty, write=True)
+PEERING_ESTABLISH = Method("Peering.Establish", PeeringRequest, Empty, write=True)
+PEERING_EXCHANGE = Method("Peering.Exchange", ExchangeRequest, ExchangeOutcome, write=True)
+PEERING_EXPORTS = Method("Peering.Exports", DCSpecificRequest, IndexedExports, is_ours=True)
+PEERING_GENERATE_TOKEN = Method("Peering.GenerateToken", PeeringRequest, str, write=True)
+PEERING_SIGN = Method("Peering.Sign", PeeringSignRequest, IssuedCert, write=True)
+PEERING_STATES = Method("Peering.States", DCSpecificRequest, IndexedPeerings)
 PEERING_TRUST_BUNDLES = Method("Peering.TrustBundles", ServiceSpecificRequest, IndexedMessages, where=Where.LOCAL)
 """Ours. They stand behind reads that name a peer, and behind the gRPC calls of `server/grpc_peering.py`."""
 PREPARED_QUERY_APPLY = Method(

@@ -23,6 +23,8 @@ def service_problems(service: NodeService, *, later: bool = False) -> str:
         problems += _of_gateway(service)
     if service.connect.sidecar_service is not None:
         problems += _of_sidecar(service.connect.sidecar_service)
+    if service.connect.peer_meta is not None:
+        problems.append("Connect.PeerMeta can be set only by a cluster peer")
     return multi_error(problems)
 
 

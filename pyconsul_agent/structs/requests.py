@@ -90,6 +90,7 @@ class ChecksInStateRequest(QueryOptions):
     """Arguments of `Health.ChecksInState`."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
     state: str = wire("State", default="")
     source: QuerySource = wire("Source", default=QuerySource())
@@ -108,6 +109,7 @@ class DCSpecificRequest(QueryOptions):
     """Arguments of the reads that concern a whole datacenter."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
     source: QuerySource = wire("Source", default=QuerySource())
 
@@ -120,6 +122,7 @@ class DeregisterRequest(WriteRequest):
     """Arguments of `Catalog.Deregister`."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     node: str = wire("Node", default="")
     service_id: str = wire("ServiceID", default="")
     check_id: str = wire("CheckID", default="")
@@ -292,6 +295,7 @@ class NodeSpecificRequest(QueryOptions):
     """Arguments of the reads that concern one node."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     node: str = wire("Node", default="")
     merge_central_config: bool = later("MergeCentralConfig", default=False)
 
@@ -323,6 +327,7 @@ class PreparedQueryExecuteResponse(QueryMeta):
     nodes: tuple[CheckServiceNode, ...] | None = wire("Nodes", default=None)
     dns: QueryDNSOptions = wire("DNS", default=QueryDNSOptions())
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     failovers: int = wire("Failovers", default=0)
     is_incomplete: bool = later("Incomplete", default=False)
     """Ours: a datacenter of the failover did not answer, and may have instances."""
@@ -368,6 +373,7 @@ class RegisterRequest(WriteRequest):
     """Arguments of `Catalog.Register`."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
     address: str = wire("Address", default="")
@@ -386,6 +392,7 @@ class ServiceDumpRequest(QueryOptions):
     """Arguments of `Internal.ServiceDump`."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     service_kind: str = wire("ServiceKind", default="")
     use_service_kind: bool = wire("UseServiceKind", default=False)
     source: QuerySource = wire("Source", default=QuerySource())
@@ -395,6 +402,7 @@ class ServiceSpecificRequest(QueryOptions):
     """Arguments of the reads that concern one service."""
 
     datacenter: str = wire("Datacenter", default="")
+    peer_name: str = later("PeerName", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
     service_name: str = wire("ServiceName", default="")
     service_kind: str = wire("ServiceKind", default="")

@@ -87,3 +87,12 @@ class TxnError(GoStruct):
 
     op_index: int = wire("OpIndex", default=0)
     what: str = wire("What", default="")
+
+
+def peer_of_op(op: TxnOp) -> str:
+    """Return the cluster peer that an operation names, or an empty text."""
+    if op.node is not None and op.node.node.peer_name:
+        return op.node.node.peer_name
+    if op.service is not None and op.service.service.peer_name:
+        return op.service.service.peer_name
+    return op.check.check.peer_name if op.check is not None else ""

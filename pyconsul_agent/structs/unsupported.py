@@ -35,12 +35,8 @@ class Unsupported(enum.Enum):
         "service-defaults with a Destination: terminating gateways do not serve it",
     )
     PEER_UPSTREAM = (
-        "cluster peering is not supported by this agent",
+        "calls to a cluster peer through the mesh are not supported by this agent",
         "upstreams at a cluster peer: they have no endpoints",
-    )
-    PEER_QUERY = (
-        "cluster peering is not supported by this server",
-        "prepared queries that fail over to a cluster peer: they cannot be written, and do not reach it",
     )
     MESH_GATEWAY = (
         "mesh gateways are not supported by this agent",

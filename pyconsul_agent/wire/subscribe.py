@@ -14,6 +14,7 @@ from pyconsul_agent.structs.catalog import (
     MeshGatewayConfig,
     Node,
     NodeService,
+    PeeringServiceMeta,
     ServiceAddress,
     ServiceConnect,
     ServicePort,
@@ -95,6 +96,7 @@ _NODE = Message(
     _texts(5, "tagged_addresses"),
     _texts(6, "meta"),
     _raft_index(7),
+    Text(9, "peer_name"),
     Sub(10, "locality", _LOCALITY),
 )
 _WEIGHTS = Message(Weights, Signed(1, "passing"), Signed(2, "warning"))
@@ -160,6 +162,7 @@ _PROXY = Message(
     Subs(12, "envoy_extensions", _ENVOY_EXTENSION),
     _SubIfSet(13, "access_logs", _ACCESS_LOGS),
 )
+_PEER_META = Message(PeeringServiceMeta, Texts(1, "sni"), Texts(2, "spiffe_id"), Text(3, "protocol"))
 _SERVICE = Message(
     NodeService,
     Text(1, "kind"),
@@ -173,7 +176,7 @@ _SERVICE = Message(
     Flag(9, "enable_tag_override"),
     Sub(11, "proxy", _PROXY),
     # A sidecar's definition (3) is never in the catalog: the agent registers it as a service of its own.
-    Sub(12, "connect", Message(ServiceConnect, Flag(1, "native"))),
+    Sub(12, "connect", Message(ServiceConnect, Flag(1, "native"), Sub(4, "peer_meta", _PEER_META))),
     Flag(13, "locally_registered_as_sidecar"),
     _raft_index(14),
     MapOf(
@@ -184,6 +187,7 @@ _SERVICE = Message(
     ),
     Inline(16),
     Text(17, "socket_path"),
+    Text(18, "peer_name"),
     Sub(19, "locality", _LOCALITY),
     Subs(_OURS, "ports", Message(ServicePort, Text(1, "name"), Signed(2, "port"), Flag(3, "default"))),
 )
@@ -253,16 +257,10 @@ _CHECK = Message(
     Signed(14, "exposed_port"),
     Text(15, "interval"),
     Text(16, "timeout"),
+    Text(17, "peer_name"),
 )
-_UPDATE = Message(
-    ServiceHealthUpdate,
-    Unsigned(1, "op"),
-    Sub(
-        2,
-        "check_service_node",
-        Message(CheckServiceNode, Sub(1, "node", _NODE), Sub(2, "service", _SERVICE), Subs(3, "checks", _CHECK)),
-    ),
-)
+INSTANCE = Message(CheckServiceNode, Sub(1, "node", _NODE), Sub(2, "service", _SERVICE), Subs(3, "checks", _CHECK))
+_UPDATE = Message(ServiceHealthUpdate, Unsigned(1, "op"), Sub(2, "check_service_node", INSTANCE))
 # A batch holds plain events, never another batch.
 _IN_BATCH = Message(SubscribeEvent, Unsigned(1, "index"), Sub(10, "service_health", _UPDATE))
 EVENT = Message(
@@ -285,7 +283,7 @@ def encode_registered(instance: CheckServiceNode) -> bytes:
 
 def encode_deregistered(instance: CheckServiceNode) -> bytes:
     """An instance that went: of its node only the name, no checks, as the original tells it."""
-    node = None if instance.node is None else Node(node=instance.node.node)
+    node = None if instance.node is None else Node(node=instance.node.node, peer_name=instance.node.peer_name)
     gone = CheckServiceNode(node=node, service=instance.service)
     return bytes_field(10, _UPDATE.encode(ServiceHealthUpdate(op=CatalogOp.DEREGISTER, check_service_node=gone)))
 

@@ -183,7 +183,7 @@ def test_a_query_fails_over_to_its_targets():
         await register(run, Datacenter="dc2", Service={"Service": "web"})
         targets = [{"Peer": "", "Datacenter": name} for name in ("nowhere", "dc2")]
         assert "with NearestN" in (await query_with(run, Targets=targets, NearestN=1))[1]
-        assert "Targets[0].Peer" in (await query_with(run, Targets=[{"Peer": "east"}]))[1]
+        assert "not name both" in (await query_with(run, Targets=[{"Peer": "east", "Datacenter": "dc2"}]))[1]
         assert "must name a Datacenter" in (await query_with(run, Targets=[{}]))[1]
         await query_with(run, Targets=targets)
         assert (await run.json("client1", "/v1/query"))[0]["Service"]["Failover"]["Targets"] == targets

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.fsm.opaque import imported, peering, resources
+from pyconsul_agent.fsm.opaque import peering, resources
 from pyconsul_agent.fsm.unknown import NotApplied, type_name
 from pyconsul_agent.state.store import OpaqueRecord, Txn
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.msgpack import build, unpack
+from pyconsul_agent.wire.msgpack import build
 from pyconsul_agent.wire.raw_message import RawMessage
 
 PROTOBUF: dict[int, Callable[[Txn, RawMessage], None]] = {
@@ -22,30 +22,21 @@ PROTOBUF: dict[int, Callable[[Txn, RawMessage], None]] = {
     CommandType.PEERING_SECRETS_WRITE: peering.write_secrets,
     CommandType.RESOURCE: resources.apply,
 }
-MSGPACK: dict[int, Callable[[Txn, imported.Fields], None]] = {
-    CommandType.REGISTER: imported.register,
-    CommandType.DEREGISTER: imported.deregister,
-    CommandType.TXN: imported.delete_nodes,
-}
 TABLES = {table.kind: table for table in (peering.PEERINGS, peering.BUNDLES, peering.SECRETS, resources.RESOURCES)}
 
 
 def apply(txn: Txn, kind: int, body: bytes) -> None:
     """Raises RPCError for a command without effect in Consul, and NotApplied for one that is not understood."""
-    txn.met_unknown = True
+    txn.met_unknown = kind == CommandType.RESOURCE
+    txn.store.on_peerings_changed()
     try:
-        if kind in PROTOBUF:
-            PROTOBUF[kind](txn, RawMessage(body))
-        else:
-            MSGPACK[kind](txn, unpack(body))
+        PROTOBUF[kind](txn, RawMessage(body))
     except DecodeError as error:
         raise NotApplied(f"commands of {type_name(kind)}") from error
 
 
 def record(kind: int, value: Any) -> tuple[bytes, OpaqueRecord]:
     """A snapshot record under the key by which commands find it. Raises DecodeError if that cannot be told."""
-    if kind == CommandType.REGISTER:
-        return imported.record(value)
     if kind not in TABLES:
         raise DecodeError(f"no table has records of {type_name(kind)}")
     return TABLES[kind].record(RawMessage(build(bytes, value)))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.opaque.rows import MessageTable
-from pyconsul_agent.state.store import Txn, row_id, uuid_key
+from pyconsul_agent.state.store import PEERING_INDEX, Txn, row_id, uuid_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage
@@ -33,21 +33,19 @@ def _id(row: RawMessage) -> bytes:
     return row_id(row.text(ID))
 
 
-def _secrets(row: RawMessage) -> tuple[str, str, str]:
+def secrets_of(row: RawMessage) -> tuple[str, str, str]:
     """The secret for establishment, and the stream's active and pending ones."""
     stream = row.message(STREAM)
     return row.message(ESTABLISHMENT).text(1), stream.text(1), stream.text(2)
 
 
-PEERINGS = MessageTable(CommandType.PEERING_WRITE, "cluster peerings", _name, lambda row: [_id(row)], "peering")
-BUNDLES = MessageTable(
-    CommandType.PEERING_TRUST_BUNDLE_WRITE, "trust bundles of cluster peers", _name, index="peering-trust-bundles"
-)
+PEERINGS = MessageTable(CommandType.PEERING_WRITE, "", _name, lambda row: [_id(row)], PEERING_INDEX)
+BUNDLES = MessageTable(CommandType.PEERING_TRUST_BUNDLE_WRITE, "", _name, index="peering-trust-bundles")
 SECRETS = MessageTable(
     CommandType.PEERING_SECRETS_WRITE,
-    "secrets of cluster peerings",
+    "",
     _id,
-    lambda row: [row_id(each) for each in _secrets(row) if each],
+    lambda row: [row_id(each) for each in secrets_of(row) if each],
 )
 
 
@@ -151,7 +149,7 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
     if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _uuid(secret)):
         raise RPCError("the secret is in use")
     row = (SECRETS.get(txn, _id(request)) or EMPTY).replace({ID: request.text(ID)})
-    establishment, active, pending = _secrets(row)
+    establishment, active, pending = secrets_of(row)
     if step == GENERATE:
         row = row.replace({ESTABLISHMENT: EMPTY.replace({1: secret})})
     elif step == EXCHANGE and establishment and establishment == given.text(1):

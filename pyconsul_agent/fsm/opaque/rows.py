@@ -1,4 +1,4 @@
-"""Tables of protobuf rows that later versions of Consul write, kept only for snapshots.
+"""Tables whose rows are protobuf messages.
 
 Their snapshot record is the message as one msgpack string.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.state.store import OpaqueRecord, Tables, Txn
+from pyconsul_agent.state.store import OpaqueRecord, Store, Tables, Txn
 from pyconsul_agent.state.table import join
 from pyconsul_agent.wire.msgpack import pack, unpack
 from pyconsul_agent.wire.raw_message import RawMessage
@@ -24,6 +24,7 @@ class MessageTable(Record):
 
     kind: int
     what: str
+    """What operators are told is stored without effect; empty for rows that are served."""
     key_of: Callable[[RawMessage], bytes]
     aliases_of: Callable[[RawMessage], Iterable[bytes]] = lambda _: ()
     index: str = ""
@@ -34,17 +35,17 @@ class MessageTable(Record):
         aliases = tuple(opaque_key(self.kind, alias) for alias in self.aliases_of(row))
         return opaque_key(self.kind, self.key_of(row)), OpaqueRecord(self.kind, pack(row.data), self.what, aliases)
 
-    def get(self, txn: Txn, key: bytes) -> RawMessage | None:
+    def get(self, state: Store | Txn, key: bytes) -> RawMessage | None:
         """The row with this key."""
-        return _message(txn.tables.opaque.get(opaque_key(self.kind, key)))
+        return _message(state.tables.opaque.get(opaque_key(self.kind, key)))
 
     def all(self, tables: Tables) -> list[RawMessage]:
         """Every row, by key."""
         return [RawMessage(unpack(row.body)) for row in tables.opaque.scan(opaque_key(self.kind, b""))]
 
-    def find(self, txn: Txn, alias: bytes) -> RawMessage | None:
+    def find(self, state: Store | Txn, alias: bytes) -> RawMessage | None:
         """A row with this alias."""
-        return _message(txn.tables.opaque.first("alias", opaque_key(self.kind, alias)))
+        return _message(state.tables.opaque.first("alias", opaque_key(self.kind, alias)))
 
     def put(self, txn: Txn, row: RawMessage) -> None:
         """Insert or replace a row."""

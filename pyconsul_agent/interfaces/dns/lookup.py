@@ -22,7 +22,7 @@ from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.record import fill, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.catalog import Node
-from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.health import CheckServiceNode, of_peer
 from pyconsul_agent.structs.methods import (
     CATALOG_LIST_DATACENTERS,
     CATALOG_LIST_NODES,
@@ -126,6 +126,7 @@ class Lookups:
             plans.QueryLookup: self._query,
             plans.VirtualLookup: self._virtual,
             plans.Branch: self._branch,
+            plans.PeerLookup: self._at_peer,
         }
 
     async def answer(self, query: Query, plan: plans.Plan, peer: str, depth: int = CHASE_DEPTH_MAX) -> Outcome:
@@ -145,11 +146,22 @@ class Lookups:
             outcome: Outcome = await handler(query, plan, peer, depth)
             return outcome
         except Failed as failure:
+            if failure.rcode == NXDOMAIN and not failure.by_catalog and (short := self._as_peer(plan)):
+                return await self.answer(query, short, peer, depth)
             outcome = Outcome(failure.rcode)
             if failure.rcode == NXDOMAIN:
                 self._add_soa(outcome, query)
             outcome.is_fixed = failure.by_catalog and self._is_repeatable(plan)
             return outcome
+
+    def _as_peer(self, plan: plans.Plan) -> plans.PeerLookup | None:
+        """Read the name of a datacenter that does not exist as that of a cluster peer: `db.service.office.consul`."""
+        own = self.config.datacenter
+        if not isinstance(plan, plans.NodeLookup | plans.ServiceLookup) or not self.config.presented.dns_later_names:
+            return None
+        if plan.datacenter == own or (isinstance(plan, plans.ServiceLookup) and plan.place):
+            return None
+        return plans.PeerLookup(plan.datacenter, replace(plan, datacenter=own))
 
     def _add_soa(self, outcome: Outcome, query: Query) -> None:
         outcome.authority.append(self._soa(self._zone(query)))
@@ -209,7 +221,7 @@ class Lookups:
         age_s = local.catalog_age_s()
         return age_s is not None and age_s <= config.max_stale_s
 
-    async def _instances(self, plan: plans.ServiceLookup) -> list[CheckServiceNode]:
+    async def _instances(self, plan: plans.ServiceLookup, peer_name: str = "") -> list[CheckServiceNode]:
         """Healthy instances. Raises Failed."""
         request = ServiceSpecificRequest(
             datacenter=plan.datacenter,
@@ -218,12 +230,14 @@ class Lookups:
             tag_filter=bool(plan.tag),
             connect=plan.connect,
             ingress=plan.ingress,
+            peer_name=peer_name,
         )
         config = self.config
         if by_distance := plan.place == plans.NEAREST:
             fill(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
         reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not by_distance)
-        rows = [row for row in reply.nodes or () if row.node is not None and row.service is not None]
+        found = of_peer(reply.nodes or (), peer_name)
+        rows = [row for row in found if row.node is not None and row.service is not None]
         if plan.place == plans.LOCAL:
             rows = [row for row in rows if self._is_own(row)]
         elif by_distance:
@@ -252,6 +266,19 @@ class Lookups:
             outcome.made_of, outcome.is_fixed = None, False
         elif outcome.made_of is not None and not outcome.made_of.enough:
             outcome.made_of.rows = rows
+        return outcome
+
+    async def _at_peer(self, query: Query, plan: plans.PeerLookup, peer: str, depth: int) -> Outcome:
+        lookup = plan.lookup
+        if isinstance(lookup, plans.VirtualLookup):
+            return await self._virtual(query, lookup, peer, depth, plan.peer)
+        if isinstance(lookup, plans.NodeLookup):
+            outcome = await self._node(query, lookup, peer, depth, plan.peer)
+        else:
+            rows = await self._instances(lookup, plan.peer) if lookup.service else []
+            ttl = resolve.service_ttl(lookup.service, self.config)
+            outcome = await self._rows(query, self._shuffled(rows), _site_of(plan.peer), ttl, depth)
+        outcome.made_of, outcome.is_fixed = None, False  # the cache of replies follows only the local catalog
         return outcome
 
     async def _nearest(
@@ -345,20 +372,21 @@ class Lookups:
             outcome.made_of = Instances(rows, asked, enough)
         return outcome
 
-    async def _node(self, query: Query, plan: plans.NodeLookup, peer: str, depth: int) -> Outcome:
+    async def _node(self, query: Query, plan: plans.NodeLookup, peer: str, depth: int, peer_name: str = "") -> Outcome:
         if query.type not in resolve.NODE_TYPES:
             outcome = Outcome()
             outcome.is_fixed = self._is_repeatable(plan)
             return outcome
-        request = NodeSpecificRequest(datacenter=plan.datacenter, node=plan.node)
+        request = NodeSpecificRequest(datacenter=plan.datacenter, node=plan.node, peer_name=peer_name)
         reply = await self._call(CATALOG_NODE_SERVICES, request)
         node = reply.node_services.node if reply.node_services is not None else None
-        if node is None:
+        if node is None or (peer_name and not node.peer_name):
             raise Failed(NXDOMAIN, by_catalog=True)
-        host = resolve.node_host(node, query.type, plan.datacenter, self.config) if query.type != TXT else None
+        site = _site_of(peer_name) or plan.datacenter
+        host = resolve.node_host(node, query.type, site, self.config) if query.type != TXT else None
         chased = await self._chase([host] if host else [], query.type, depth)
         owner = query.name or "."
-        built = resolve.node_answer(node, owner, query.type, plan.datacenter, self.config, chased)
+        built = resolve.node_answer(node, owner, query.type, site, self.config, chased)
         outcome = Outcome(NOERROR, built)
         outcome.is_fixed = host is None and self._is_repeatable(plan)
         return outcome
@@ -379,16 +407,24 @@ class Lookups:
         if ttl is None:
             ttl = resolve.service_ttl(reply.service, config)
         rows = [row for row in reply.nodes or () if row.node is not None and row.service is not None]
-        outcome = await self._rows(query, rows, reply.datacenter or plan.datacenter, ttl, depth)
+        outcome = await self._rows(
+            query, rows, _site_of(reply.peer_name) or reply.datacenter or plan.datacenter, ttl, depth
+        )
         outcome.made_of, outcome.is_fixed = None, False  # the server has its own order, and judges by the client
         outcome.uses_subnet = True
         return outcome
 
-    async def _virtual(self, query: Query, plan: plans.VirtualLookup, peer: str, depth: int) -> Outcome:
+    async def _virtual(
+        self, query: Query, plan: plans.VirtualLookup, peer: str, depth: int, peer_name: str = ""
+    ) -> Outcome:
         """The address belongs to the service, so the health of its instances does not count."""
         config = self.config
         request = ServiceSpecificRequest(
-            datacenter=plan.datacenter, service_name=plan.service, token=config.token, allow_stale=config.allow_stale
+            datacenter=plan.datacenter,
+            service_name=plan.service,
+            peer_name=peer_name,
+            token=config.token,
+            allow_stale=config.allow_stale,
         )
         try:
             address = await self._caller.call(CATALOG_VIRTUAL_IP, request)
@@ -503,3 +539,8 @@ def _subnet_address(subnet: tuple[int, int, bytes]) -> str:
 def _query_ttl(text: str) -> int | None:
     """Whole seconds of a prepared query's own TTL; None when it has none or one that cannot be read."""
     return resolve.whole_seconds(text) if text else None
+
+
+def _site_of(peer_name: str) -> str:
+    """Return what stands for a cluster peer where names have the datacenter, or an empty text without a peer."""
+    return f"{peer_name}.peer" if peer_name else ""

@@ -97,6 +97,13 @@ class VirtualLookup(BaseRecord):
     datacenter: str
 
 
+class PeerLookup(BaseRecord):
+    """One of those three lookups, among the rows that were imported from a cluster peer."""
+
+    peer: str
+    lookup: NodeLookup | ServiceLookup | VirtualLookup
+
+
 class QueryLookup(BaseRecord):
     """A prepared query, by name or id."""
 
@@ -106,7 +113,7 @@ class QueryLookup(BaseRecord):
 
 Plan = (
     Refuse | Recurse | Reverse | Apex | Unsupported | Absent | Literal | NodeLookup | ServiceLookup | QueryLookup
-    | VirtualLookup | Branch
+    | VirtualLookup | PeerLookup | Branch
 )  # fmt: skip
 
 _ABSENT = Absent()
@@ -126,6 +133,8 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
         return Apex(type_)
     if type_ == AXFR:
         return Unsupported()
+    if body.endswith("peer") and config.presented.dns_later_names and (of_peer := _at_peer(body, type_, config)):
+        return of_peer
     plan = _by_kind(body, type_, under(zone, config))
     if plan is _ABSENT:
         plan = _by_place(_labels(body), config)
@@ -199,7 +208,9 @@ def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
         return _ABSENT
     datacenter = suffix[0] if suffix else datacenter or config.datacenter
     if kind == "virtual":
-        return _ABSENT if suffix else VirtualLookup(parts[-1], datacenter)  # a bare label there names a peer
+        if suffix:  # a bare label there names a peer
+            return PeerLookup(suffix[0], VirtualLookup(parts[-1], config.datacenter))
+        return VirtualLookup(parts[-1], datacenter)
     if kind == "node":
         return NodeLookup(".".join(parts), datacenter)
     if kind == "query":
@@ -209,6 +220,21 @@ def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
     if kind == "service":
         return _service(parts, datacenter, port)
     return ServiceLookup(parts[-1], "", datacenter, connect=kind == "connect", ingress=kind == "ingress")
+
+
+def _at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
+    """Plan `<name>.<peer>.peer`, and the names above it. Return None if the name has another meaning."""
+    *labels, last = _labels(body)
+    inner = labels[:-1]
+    names_datacenter = bool(inner) and labels[-1] in LATER_KINDS and inner[-1] not in LATER_KINDS  # web.service.peer
+    if last != "peer" or names_datacenter or inner[1:] == ["addr"]:
+        return None
+    if inner in ([], ["service"], ["_tcp", "service"], ["_tcp"], ["node"], ["virtual"]):
+        return Branch(config.datacenter)
+    if inner[-1] not in LATER_KINDS and not inner[-1].startswith("_"):
+        return _ABSENT
+    lookup = _by_kind(".".join(inner), type_, config)
+    return PeerLookup(labels[-1], lookup) if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup) else _ABSENT
 
 
 def _by_place(labels: list[str], config: DNSConfig) -> Plan:

@@ -44,6 +44,8 @@ TYPE_BY_SIZE = {4: A, 16: AAAA}
 
 NAME_SERVERS_MAX = 3
 CHASED_WITHOUT_EDNS_MAX = 5
+OUT_OF_SERVICE = ("critical", "maintenance")
+"""A leader of Consul stores the second one for an imported instance."""
 ADDRESS_CACHE_MAX = 4096
 ALIAS_KEY = "alias"
 
@@ -192,7 +194,7 @@ def healthy(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[Che
     kept: list[CheckServiceNode] = []
     for row in rows:
         for check in row.checks or ():
-            if check.status == "critical" or (only_passing and check.status != "passing"):
+            if check.status in OUT_OF_SERVICE or (only_passing and check.status != "passing"):
                 break
         else:
             kept.append(row)

@@ -12,10 +12,10 @@ from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_pat
 from pyconsul_agent.interfaces.http.later_members import later_service, later_service_node
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    asks_peer,
     datacenter_read,
     meta_headers,
     node_meta_of,
+    peer_of,
     read_fields,
     refuse_bad_expectations,
     refuse_later_fields,
@@ -24,7 +24,7 @@ from pyconsul_agent.interfaces.http.params import (
     source_of,
     token_of,
 )
-from pyconsul_agent.interfaces.http.reads import read, read_cached, translated
+from pyconsul_agent.interfaces.http.reads import place_of, read, read_cached, translated
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
@@ -82,8 +82,17 @@ def service_request(
         tag_filter=bool(tags),
         connect=connect,
         merge_central_config=MERGE in request.query,
+        peer_name=peer_of(request, defaults),
         **fields,
     )
+
+
+def known_peer(request: Request, defaults: Defaults) -> str:
+    """Return the value of `?peer=`. Raises HTTPError if a server would ignore it, and send local rows."""
+    peer = peer_of(request, defaults)
+    if peer:
+        require_of_servers("peer_parameter", "peer", defaults)
+    return peer
 
 
 class Catalog(CachingHandlers):
@@ -162,7 +171,7 @@ class Catalog(CachingHandlers):
     async def nodes(self, request: Request) -> Response:
         """Every node."""
         asked = self._datacenter_request(request)
-        reply = translated(await read(self._caller, CATALOG_LIST_NODES, asked), asked.datacenter, self._defaults)
+        reply = translated(await read(self._caller, CATALOG_LIST_NODES, asked), place_of(asked), self._defaults)
         return self._answer(request, reply.nodes or (), reply, asked)
 
     async def services(self, request: Request) -> Response:
@@ -189,15 +198,17 @@ class Catalog(CachingHandlers):
             row
             if row.service_tags is not None and row.service_meta is not None
             else replace(row, service_tags=row.service_tags or (), service_meta=row.service_meta or {})
-            for row in translated(reply, asked.datacenter, self._defaults).service_nodes or ()
+            for row in translated(reply, place_of(asked), self._defaults).service_nodes or ()
         ]
         each = later_service_node if self._defaults.presented.later_members else None
-        return self._answer(request, () if asks_peer(request, self._defaults) else rows, reply, asked, headers, each)
+        if asked.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
+            rows = [row for row in rows if row.peer_name]
+        return self._answer(request, rows, reply, asked, headers, each)
 
     async def node(self, request: Request) -> Response:
         """A node with its services by id; null for an unknown one."""
         asked = self._node_request(request, "/v1/catalog/node/")
-        reply = translated(await read(self._caller, CATALOG_NODE_SERVICES, asked), asked.datacenter, self._defaults)
+        reply = translated(await read(self._caller, CATALOG_NODE_SERVICES, asked), place_of(asked), self._defaults)
         found = reply.node_services
         if found is None or found.node is None:
             return self._answer(request, None, reply, asked)
@@ -207,7 +218,7 @@ class Catalog(CachingHandlers):
     async def node_services(self, request: Request) -> Response:
         """A node with its services as a list."""
         asked = self._node_request(request, "/v1/catalog/node-services/")
-        reply = translated(await read(self._caller, CATALOG_NODE_SERVICE_LIST, asked), asked.datacenter, self._defaults)
+        reply = translated(await read(self._caller, CATALOG_NODE_SERVICE_LIST, asked), place_of(asked), self._defaults)
         found = reply.node_services
         services = None if found.services is None else [self._service(service) for service in found.services]
         if services is None and found.node is not None and reply.results_filtered_by_acls:
@@ -230,13 +241,17 @@ class Catalog(CachingHandlers):
     def _datacenter_request(self, request: Request) -> DCSpecificRequest:
         fields = self._read_fields(request, discovery=True)
         return DCSpecificRequest(
-            node_meta_filters=node_meta_of(request), source=source_of(request, self._defaults), **fields
+            node_meta_filters=node_meta_of(request),
+            source=source_of(request, self._defaults),
+            peer_name=known_peer(request, self._defaults),
+            **fields,
         )
 
     def _node_request(self, request: Request, prefix: str) -> NodeSpecificRequest:
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, prefix, "Missing node name")
-        return NodeSpecificRequest(node=node, merge_central_config=MERGE in request.query, **fields)
+        peer = known_peer(request, self._defaults)
+        return NodeSpecificRequest(node=node, peer_name=peer, merge_central_config=MERGE in request.query, **fields)
 
     def _answer(
         self,

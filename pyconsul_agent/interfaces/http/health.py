@@ -9,16 +9,16 @@ from pyconsul_agent.agent import cache
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
-from pyconsul_agent.interfaces.http.catalog import service_json, service_request
+from pyconsul_agent.interfaces.http.catalog import known_peer, service_json, service_request
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
 from pyconsul_agent.interfaces.http.later_members import later_instance
-from pyconsul_agent.interfaces.http.params import asks_peer, meta_headers, node_meta_of, source_of
-from pyconsul_agent.interfaces.http.reads import read, translated
+from pyconsul_agent.interfaces.http.params import meta_headers, node_meta_of, source_of
+from pyconsul_agent.interfaces.http.reads import place_of, read, translated
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
-from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.health import CheckServiceNode, of_peer
 from pyconsul_agent.structs.methods import (
     HEALTH_CHECKS_IN_STATE,
     HEALTH_EXTERNAL_CHECKS,
@@ -73,12 +73,13 @@ class Health(CachingHandlers):
         """The checks of a node."""
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, "/v1/health/node/", "Missing node name")
-        asked = NodeSpecificRequest(node=node, **fields)
+        asked = NodeSpecificRequest(node=node, peer_name=known_peer(request, self._defaults), **fields)
         return self._checks(request, await read(self._caller, HEALTH_NODE_CHECKS, asked), asked)
 
     async def checks(self, request: Request) -> Response:
         """The checks of a service."""
         asked = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
+        asked = replace(asked, peer_name=known_peer(request, self._defaults))
         return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, asked), asked)
 
     async def state(self, request: Request) -> Response:
@@ -86,7 +87,11 @@ class Health(CachingHandlers):
         fields = self._read_fields(request, discovery=True)
         state = name_in_path(request, "/v1/health/state/", "Missing check state")
         asked = ChecksInStateRequest(
-            node_meta_filters=node_meta_of(request), source=source_of(request, self._defaults), state=state, **fields
+            node_meta_filters=node_meta_of(request),
+            source=source_of(request, self._defaults),
+            state=state,
+            peer_name=known_peer(request, self._defaults),
+            **fields,
         )
         return self._checks(request, await read(self._caller, HEALTH_CHECKS_IN_STATE, asked), asked)
 
@@ -113,11 +118,11 @@ class Health(CachingHandlers):
         else:
             reply = await read(self._caller, HEALTH_SERVICE_NODES, asked, error_headers=False)
             rendering, more = None, {}
-        reply = translated(reply, asked.datacenter, self._defaults)
+        reply = translated(reply, place_of(asked), self._defaults)
         if streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING)
         headers = {**meta_headers(reply, asked), **more}
-        nodes = () if asks_peer(request, self._defaults) else reply.nodes or ()
+        nodes = of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
         each = _later_instance_json if self._defaults.presented.later_members else _instance_json
         if len(nodes) > LARGE or rendering is None:

@@ -10,14 +10,14 @@ from pyconsul_agent.wire.go.gojson import Rendered, render
 
 def later_service(service: NodeService) -> Rendered:
     """A service of the catalog."""
-    return Rendered(render(service), PeerName="")
+    return Rendered(render(service), PeerName=service.peer_name)
 
 
 def later_instance(instance: CheckServiceNode) -> Rendered:
     """A service with its node and checks."""
     shown = Rendered(render(instance))
     if instance.service is not None:
-        shown["Service"]["PeerName"] = ""
+        shown["Service"]["PeerName"] = instance.service.peer_name
     return shown
 
 
@@ -32,7 +32,7 @@ def later_node_info(node: NodeInfo) -> Rendered:
     """A node with its services and checks."""
     shown = Rendered(render(node))
     for service in shown["Services"] or ():
-        service["PeerName"] = ""
+        service["PeerName"] = node.peer_name
     return shown
 
 

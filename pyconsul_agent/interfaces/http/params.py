@@ -91,9 +91,9 @@ def datacenter_of(request: Request, defaults: Defaults) -> str:
     )
 
 
-def asks_peer(request: Request, defaults: Defaults) -> bool:
-    """Whether the instances of a cluster peer are asked for: local ones must not be taken for them."""
-    return defaults.presented.peer_parameter and bool(request.query.get("peer"))
+def peer_of(request: Request, defaults: Defaults) -> str:
+    """Return the cluster peer whose rows are asked for, or an empty text."""
+    return request.query.get("peer") if defaults.presented.peer_parameter else ""
 
 
 def refuse_later_fields(body: object, defaults: Defaults) -> None:

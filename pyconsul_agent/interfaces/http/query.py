@@ -16,7 +16,7 @@ from pyconsul_agent.interfaces.http.params import (
     read_fields,
     source_of,
 )
-from pyconsul_agent.interfaces.http.reads import ReplyT, RequestT, read, read_cached, translated
+from pyconsul_agent.interfaces.http.reads import ReplyT, RequestT, place_of, read, read_cached, translated
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
@@ -113,13 +113,13 @@ class PreparedQueries(CachingHandlers):
             reply, headers = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, asked)
         except HTTPError as error:
             raise self._not_found(error) from None
-        nodes = translated(reply, reply.datacenter, self._defaults).nodes or ()
+        nodes = translated(reply, place_of(reply), self._defaults).nodes or ()
         shown = Ordered(
             Service=reply.service,
             Nodes=[later_instance(each) for each in nodes] if self._defaults.presented.later_members else nodes,
             DNS=reply.dns,
             Datacenter=reply.datacenter,
-            **({"PeerName": ""} if self._defaults.presented.later_members else {}),
+            **({"PeerName": reply.peer_name} if self._defaults.presented.later_members or reply.peer_name else {}),
             Failovers=reply.failovers,
             **_meta(reply, asked, self._defaults),
         )

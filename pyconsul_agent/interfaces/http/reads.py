@@ -5,7 +5,7 @@ Their options are read, and their wait is limited, by `params.read_fields`; `par
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.agent.delegate import Caller
@@ -57,6 +57,11 @@ async def read_cached(
 def translated(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
     """A reply about `datacenter` with the addresses that this agent's callers can reach (`translate_wan_addrs`)."""
     return with_wan_addresses(reply) if defaults.translates_addresses and datacenter != defaults.datacenter else reply
+
+
+def place_of(asked: Any) -> str:
+    """Return the datacenter of a read, for `translated`. A cluster peer is another site, whatever its name."""
+    return f"{asked.peer_name}.peer" if asked.peer_name else str(asked.datacenter)
 
 
 def _failure(error: ConsulError) -> HTTPError:

@@ -104,7 +104,8 @@ class Guard:
             if changed_at and changed_at > reply.index:
                 fill(reply, index=changed_at)
             filtered = False
-            if hide is not None:
+            is_of_peer = method.reads_peers and request.peer_name  # its query has applied the rule for imported rows
+            if hide is not None and not is_of_peer:
                 is_large = rights is not MANAGE and rows_in(reply) > LARGE
                 reply, filtered = await paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
             if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):

@@ -15,6 +15,7 @@ from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.record import fill
 from pyconsul_agent.state.config_entry import entry_key
+from pyconsul_agent.state.peer_catalog import has_imports, peer_catalog, watch_at_peer
 from pyconsul_agent.state.store import ServiceRow, Store, Tables
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import WatchSet
@@ -242,6 +243,22 @@ def view_of(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
     return store if rights is MANAGE else cast(Store, _Viewed(store, form(store.tables, rights)))
 
 
+def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]) -> Callable[..., Steps[Any]]:
+    """Turn a query of the local catalog into one of a peer's rows. The caller sees all of them or none."""
+
+    def steps(store: Store, watch: WatchSet) -> Steps[Any]:
+        is_hidden, looked_at = not rights.imports_read(), WatchSet()
+        reply = query(peer_catalog(store, peer, is_hidden=is_hidden), looked_at)
+        if not isinstance(reply, QueryMeta):
+            reply = yield from reply
+        watch_at_peer(watch, peer, looked_at)
+        if is_hidden and has_imports(store.tables, peer):
+            fill(reply, results_filtered_by_acls=True)
+        return reply
+
+    return steps
+
+
 def has_hidden(view: Store) -> bool:
     """Whether what was read from a view lacks rows."""
     seen: object = view.tables
@@ -264,9 +281,19 @@ def on_view(
 
 
 def on_frozen_view(
-    store: Store, rights: Authorizer, query: Callable[[Store, WatchSet], Steps[ReplyT]], form: type[View] = View
+    store: Store,
+    rights: Authorizer,
+    query: Callable[[Store, WatchSet], Steps[ReplyT]],
+    form: type[View] = View,
+    *,
+    peer: str = "",
 ) -> Callable[[WatchSet], ReplyT | Steps[ReplyT]]:
-    """As `on_view`, for a query in slices. One that wants a pause is begun again, on a frozen store."""
+    """As `on_view`, for a query in slices. One that wants a pause is begun again, on a frozen store.
+
+    With `peer`, the query reads the rows that were imported from that cluster peer.
+    """
+    if peer:
+        query, rights = _at_peer(peer, rights, query), MANAGE
 
     def steps(source: Store, watch: WatchSet) -> Steps[ReplyT]:
         view = view_of(source, rights, form)

@@ -17,7 +17,7 @@ from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, check_filter, filtered, node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer, Read
-from pyconsul_agent.state import catalog, gateway, mixed_servers, node_index, virtual_ip
+from pyconsul_agent.state import catalog, gateway, imports, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state.merged_config import merged, merged_index
 from pyconsul_agent.state.store import ServiceRow, Store, service_key
 from pyconsul_agent.state.table import fold
@@ -48,6 +48,9 @@ from pyconsul_agent.structs.service_rules import META_RESERVED_PREFIX, default_p
 from pyconsul_agent.structs.slices import Steps, mapped, selected
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
+
+IMPORTS_ARE_READ_ONLY = "cannot register requests with PeerName in them"
+"""Only the stream of a peering changes imported rows."""
 
 # --- what a registration must be, before it may reach the log ---------------------------------------------------
 
@@ -144,6 +147,8 @@ def check_type(check: HealthCheck) -> str:
 
 def checked_registration(request: RegisterRequest, *, later: bool = False) -> RegisterRequest:
     """The request as it may go into the log. Raises RPCError."""
+    if imports.peers_named(request):
+        raise RPCError(IMPORTS_ARE_READ_ONLY)
     check_node(request.node, request.id)
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
@@ -215,6 +220,8 @@ class Catalog(StoreFamily):
         """Delete a service, a check or a node; what is not there is fine."""
         if not request.node:
             raise RPCError("Must provide node")
+        if request.peer_name:
+            raise RPCError(IMPORTS_ARE_READ_ONLY)
         judge_deregistration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
         for check in blocking_checks(self._store, self._gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
@@ -249,7 +256,9 @@ class Catalog(StoreFamily):
             return IndexedServices(index=index, services=services)
 
         form = View if request.node_meta_filters else NameView
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query, form))
+        return self._blocking.run(
+            request, on_frozen_view(self._store, who.authorizer, query, form, peer=request.peer_name)
+        )
 
     def _filtered_services(self, request: DCSpecificRequest, rights: Authorizer) -> Read[IndexedServices]:
         """Names and tags of the instances that pass the filter."""
@@ -260,7 +269,7 @@ class Catalog(StoreFamily):
             services = yield from catalog.tags_by_name(kept or (), lambda row: (row.service_name, row.service_tags))
             return IndexedServices(index=index, services=services)
 
-        return self._blocking.run(request, on_frozen_view(self._store, rights, query))
+        return self._blocking.run(request, on_frozen_view(self._store, rights, query, peer=request.peer_name))
 
     @queries(methods.CATALOG_SERVICE_LIST, NameView)
     def service_list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedServiceList]:
@@ -331,7 +340,7 @@ class Catalog(StoreFamily):
     @serves(methods.CATALOG_VIRTUAL_IP)
     async def virtual_ip(self, request: ServiceSpecificRequest) -> str:
         """The virtual IP of a service; empty if it has none."""
-        return virtual_ip.address_of(self._store.tables, request.service_name)
+        return virtual_ip.address_of(self._store.tables, request.service_name, request.peer_name)
 
     @queries(methods.CATALOG_GATEWAY_SERVICES, View)
     def gateway_services(

@@ -69,7 +69,12 @@ def queries(
             def run(request: Any, *, who: Any = None) -> Awaitable[Any]:
                 """Not a coroutine: a blocked read has many frames already."""
                 query = partial(bound, request, who=who) if takes_who else partial(bound, request)
-                read = partial(query, store) if view is None else viewed(store, who.authorizer, query, view)
+                if view is None:
+                    read: Any = partial(query, store)
+                elif method.reads_peers and request.peer_name:
+                    read = on_frozen_view(store, who.authorizer, query, peer=request.peer_name)
+                else:
+                    read = viewed(store, who.authorizer, query, view)
                 return blocking.run(request, read, found=found)
 
             return Endpoint(method, run, judges=takes_who or view is not None)

@@ -22,7 +22,6 @@ class Peerings(StoreFamily):
 
     @serves(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
     @serves(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
-    @serves(methods.PEERING_IMPORTED)
     async def nothing(self, request: DCSpecificRequest) -> QueryMeta:
         """A reply without rows; a blocking query waits out its time."""
         return await self._blocking.run(request, lambda watch: QueryMeta())

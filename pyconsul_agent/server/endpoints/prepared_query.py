@@ -27,7 +27,12 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.prepared_query import PreparedQuery, QueryDatacenterOptions, ServiceQuery
+from pyconsul_agent.structs.prepared_query import (
+    PreparedQuery,
+    QueryDatacenterOptions,
+    QueryFailoverTarget,
+    ServiceQuery,
+)
 from pyconsul_agent.structs.requests import (
     DCSpecificRequest,
     IndexedCheckServiceNodes,
@@ -42,7 +47,6 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.structs.slices import Steps, selected
-from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -86,10 +90,10 @@ def _targets_problem(failover: QueryDatacenterOptions) -> str | None:
     if failover.targets and (failover.nearest_n or failover.datacenters):
         return "Targets cannot be populated with NearestN or Datacenters"
     for place, target in enumerate(failover.targets or ()):
-        if target.peer:
-            return f"Targets[{place}].Peer: {Unsupported.PEER_QUERY.refusal()}"
-        if not target.datacenter:
-            return f"Targets[{place}] must name a Datacenter"
+        if target.peer and target.datacenter:
+            return f"Targets[{place}] must not name both a Datacenter and a Peer"
+        if not target.peer and not target.datacenter:
+            return f"Targets[{place}] must name a Datacenter or a Peer"
     return None
 
 
@@ -221,7 +225,7 @@ class PreparedQueries(StoreFamily):
         rows = self._sorted(await self._instances(found, rights, connect=request.connect), found, request, rights)
         rows = rows[: request.limit] if request.limit > 0 else rows
         reply = self._blocking.finish(self._reply(found, rows))
-        return reply if rows else await self._failover(found, request, reply)
+        return reply if rows else await self._failover(found, request, reply, rights)
 
     @serves(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
@@ -263,7 +267,7 @@ class PreparedQueries(StoreFamily):
         except template.BadTemplate as error:
             raise RPCError(str(error)) from error
 
-    async def _instances(self, found: PreparedQuery, rights: Authorizer, *, connect: bool) -> Rows:
+    async def _instances(self, found: PreparedQuery, rights: Authorizer, *, connect: bool, peer: str = "") -> Rows:
         connect = connect or found.service.connect
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedCheckServiceNodes]:
@@ -271,7 +275,7 @@ class PreparedQueries(StoreFamily):
             rows = yield from selected(rows, lambda row: is_wanted(row, found.service))
             return IndexedCheckServiceNodes(nodes=tuple(rows))
 
-        read = on_frozen_view(self._store, rights, query)(WatchSet())
+        read = on_frozen_view(self._store, rights, query, peer=peer)(WatchSet())
         rows = list((read if isinstance(read, IndexedCheckServiceNodes) else await paced(read)).nodes or ())
         self._draw.shuffle(rows)
         return rows
@@ -309,12 +313,22 @@ class PreparedQueries(StoreFamily):
         )
 
     async def _failover(
-        self, found: PreparedQuery, request: PreparedQueryExecuteRequest, reply: PreparedQueryExecuteResponse
+        self,
+        found: PreparedQuery,
+        request: PreparedQueryExecuteRequest,
+        reply: PreparedQueryExecuteResponse,
+        rights: Authorizer,
     ) -> PreparedQueryExecuteResponse:
-        """The first answer with instances among the other datacenters that the query names."""
+        """The first answer with instances among the other datacenters and the cluster peers that the query names."""
         tried, is_incomplete = 0, False
-        for datacenter in candidates(found.service.failover, self._others()):
+        for target in candidates(found.service.failover, self._others()):
             tried += 1
+            if target.peer:
+                reply = await self._at_peer(found, request, rights, target.peer)
+                if reply.nodes:
+                    break
+                continue
+            datacenter = target.datacenter
             asked = converted(request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found)
             try:
                 reply = await self._remote(methods.PREPARED_QUERY_EXECUTE_REMOTE, asked)
@@ -329,18 +343,26 @@ class PreparedQueries(StoreFamily):
                 break
         return replace(reply, failovers=tried, is_incomplete=is_incomplete and not reply.nodes)
 
+    async def _at_peer(
+        self, found: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer, peer: str
+    ) -> PreparedQueryExecuteResponse:
+        rows = await self._instances(found, rights, connect=request.connect, peer=peer)
+        rows = rows[: request.limit] if request.limit > 0 else rows
+        return self._blocking.finish(replace(self._reply(found, rows), datacenter="", peer_name=peer))
+
 
 def _has_name(query: PreparedQuery) -> bool:
     """Whether access to it goes by its name; who knows the ID of another one may have it."""
     return bool(query.name) or is_template(query)
 
 
-def candidates(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[str]:
-    """The datacenters to try in order: the nearest few, then those named that exist."""
-    chosen = list(others[: failover.nearest_n]) if failover.nearest_n > 0 else []
-    targets = [target.datacenter for target in failover.targets or () if not target.peer]
-    named = [name for name in failover.datacenters or targets if name in others]
-    return list(dict.fromkeys(chosen + named))
+def candidates(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[QueryFailoverTarget]:
+    """The places to try in order: the nearest few datacenters, then the named ones that exist, and named peers."""
+    nearest = others[: failover.nearest_n] if failover.nearest_n > 0 else ()
+    targets = [QueryFailoverTarget(datacenter=name) for name in (*nearest, *(failover.datacenters or ()))]
+    if not failover.datacenters:
+        targets += failover.targets or ()
+    return list(dict.fromkeys(target for target in targets if target.peer or target.datacenter in others))
 
 
 def _node_name(row: CheckServiceNode) -> str:

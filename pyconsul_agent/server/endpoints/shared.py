@@ -12,6 +12,7 @@ from pyconsul_agent.query.near import CoordinateSet, sort_near
 from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store, node_prefix
+from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import QuerySource
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.msgpack import encode
@@ -67,8 +68,14 @@ class DistanceSorter:
         """By distance from `source.node`; unchanged if it is empty, unknown, hidden or of another datacenter."""
         if not source.node or source.datacenter not in ("", self._datacenter):
             return rows
+        if rows and _is_imported(rows[0]):  # a local node of the same name says nothing about its distance
+            return rows
         origin = _coordinates(view_of(self._store, rights), source.node)
         return sort_near(rows, origin, node_of, partial(_coordinates, self._store))
+
+
+def _is_imported(row: Any) -> bool:
+    return bool(getattr(row.node if isinstance(row, CheckServiceNode) else row, "peer_name", ""))
 
 
 def _coordinates(store: Store, node: str) -> CoordinateSet:

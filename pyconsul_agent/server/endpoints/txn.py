@@ -13,6 +13,7 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.catalog import (
+    IMPORTS_ARE_READ_ONLY,
     blocking_checks,
     check_id_of,
     check_native_port,
@@ -30,7 +31,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
-from pyconsul_agent.structs.txn import TxnError, TxnOp
+from pyconsul_agent.structs.txn import TxnError, TxnOp, peer_of_op
 from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
 
@@ -185,6 +186,8 @@ class Txn:
             if is_later and not read and (problem := self._gate.refusal("get_or_empty", "get-or-empty beside writes")):
                 raise RPCError(problem)
             return op
+        if peer_of_op(op):
+            raise RPCError(IMPORTS_ARE_READ_ONLY)
         if op.check is not None and op.check.verb in ("set", "cas"):
             refuse_unstored(self._store, self._gate, op.check.check.node, None, (op.check.check,))
         op = as_presented(op, self._gate)

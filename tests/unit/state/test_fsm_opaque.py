@@ -47,8 +47,7 @@ def test_a_new_peering_is_pending_and_keeps_unknown_fields_of_every_wire_type():
     state, unknown = Follower(), bytes.fromhex("a00107 a9010102030405060708 b2010178 bd0101020304")
     state.apply_bytes(35, bytes_field(1, proto(EAST) + unknown))
     assert state.records(35) == [b"\x0a\x24" + A.encode() + b"\x12\x04East\x30\x01\x58\x65\x60\x65" + unknown]
-    assert dropped_data.findings(state.store) == ["kept for snapshots, without effect here: cluster peerings"]
-    assert len(state.warnings) == 1
+    assert dropped_data.findings(state.store) == state.warnings == []
 
 
 def test_an_update_keeps_state_and_remote_unless_it_has_them_and_drops_the_stream_status():
@@ -150,7 +149,8 @@ def test_the_key_of_a_resource_has_its_letter_case_but_not_the_version_of_its_gr
 
 
 NODE = {"PeerName": "east", "Node": "n", "ID": A, "Address": "far"}
-WEB = {"ID": "web1", "Service": "web", "Tags": ["v1"], "Proxy": {"New": 1}, "Connect": {"Native": True}}
+WEB = {"ID": "web1", "Service": "web", "Tags": ["v1"], "Connect": {"Native": True, "PeerMeta": {"Protocol": "tcp"}}}
+GONE = {"PeerName": "east", "Node": "n"}
 CHECK = {"Node": "n", "CheckID": "c", "ServiceID": "web1"}
 DELETE_NODE = {"Node": {"Verb": "delete", "Node": NODE}}
 
@@ -175,7 +175,8 @@ def test_imported_rows_are_kept_whole_in_the_order_of_a_restore_and_only_changes
         (b"moved", 103, 104)
     ] * 3
     service, check = rows[1][b"Service"], rows[2][b"Check"]
-    assert (service[b"Proxy"], service[b"PeerName"], service[b"ModifyIndex"]) == ({b"New": 1}, b"east", 103)
+    assert (service[b"PeerName"], service[b"ModifyIndex"]) == (b"east", 103)
+    assert service[b"Connect"][b"PeerMeta"][b"Protocol"] == b"tcp"
     assert (check[b"Status"], check[b"ServiceTags"], check[b"ModifyIndex"]) == (b"critical", [b"v1"], 103)
     moved = dict.fromkeys(["nodes", "node.n", "service.web", "service_kind.typical"], 104)
     assert indexes(state) == moved | {"services": 103, "checks": 103}
@@ -187,7 +188,7 @@ def test_imported_and_local_services_share_the_counter_of_virtual_ips():
     state = importing()
     state.apply(0, NODE | {"Service": WEB | {"ID": "web2"}})
     for service_id, local in (("web1", "web"), ("web2", "db")):
-        state.apply(1, NODE | {"ServiceID": service_id})
+        state.apply(1, GONE | {"ServiceID": service_id})
         state.register(local, **NATIVE)
     assert state.ips("web", "db") == ["240.0.0.2", "240.0.0.1"]
 
@@ -195,11 +196,11 @@ def test_imported_and_local_services_share_the_counter_of_virtual_ips():
 @pytest.mark.parametrize(
     ("kind", "command", "left"),
     [
-        (1, NODE | {"PeerName": "west"}, 3),
-        (1, NODE | {"CheckID": "C"}, 2),
-        (1, NODE | {"ServiceID": "web1"}, 1),
+        (1, GONE | {"PeerName": "west"}, 3),
+        (1, GONE | {"CheckID": "C"}, 2),
+        (1, GONE | {"ServiceID": "web1"}, 1),
         (0, NODE | {"Node": "renamed"}, 1),
-        (1, NODE, 0),
+        (1, GONE, 0),
         (8, {"Ops": [DELETE_NODE]}, 0),
     ],
 )

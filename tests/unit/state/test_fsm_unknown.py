@@ -57,7 +57,8 @@ def test_notes_of_what_a_snapshot_loses_are_bounded():
 def test_the_node_of_a_cluster_peer_is_not_taken_for_the_local_one_of_its_name():
     imported = {"Node": "n", "Address": "far", "PeerName": "east"}
     state = Follower(snapshot=stream((0, {"Node": "n", "Address": "near"}), (0, imported), (42, "r"), (35, "p")))
-    assert state.records(0, 35, 42)[1:] == [unpack(pack(imported)), b"p", b"r"]
+    _, kept, *others = state.records(0, 35, 42)
+    assert unpack(pack(imported)).items() <= kept.items() and others == [b"p", b"r"]
     for kind in (0, 1):
         assert state.apply(kind, imported) is None
         assert [node.address for node in state.store.tables.nodes.scan()] == ["near"]
@@ -131,7 +132,7 @@ def test_an_intention_that_cannot_be_checked_allows_nothing_and_stays_whole_when
     ("method", "taken", "refused", "name"),
     [
         (methods.CATALOG_REGISTER, {"Service": UNSET}, {"Service": EXTENDED}, "Upstream.DestinationPort"),
-        (methods.HEALTH_SERVICE_NODES, {"PeerName": "", "New": 1}, {"PeerName": "e"}, "Request.PeerName"),
+        (methods.HEALTH_SERVICE_NODES, {"SamenessGroup": "", "New": 1}, {"SamenessGroup": "e"}, "SamenessGroup"),
         (
             methods.CONFIG_ENTRY_APPLY,
             entry_request("service-resolver", "web", Failover={"*": {"Service": "db"}}),
@@ -153,7 +154,7 @@ def test_a_call_that_would_be_half_understood_is_refused_by_name(method, taken, 
         ((1, 8, 7), False, "1.10.11", (), []),
         ((1, 10, 11), True, "1.22", FEATURES, []),
         ((1, 10, 11), False, "1.10.11", FEATURES, ["lacks virtual IPs"]),
-        ((1, 16, 4), False, "1.22", FEATURES, ["cluster peering", "limits, session_checks, named_ports,"]),
+        ((1, 16, 4), False, "1.22", FEATURES, ["mesh gateways", "limits, session_checks, named_ports,"]),
     ],
 )
 def test_risks_follow_from_the_version_of_a_server(build, is_ours, presented, features, words):

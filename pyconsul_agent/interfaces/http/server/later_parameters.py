@@ -7,14 +7,11 @@ from pyconsul_agent.version import Presented
 
 NAMESPACED = ("/v1/session/", "/v1/catalog/gateway-services/", "/v1/operator/usage", "/v1/agent/connect/ca/leaf/")
 """Paths of rows with a namespace, not all of whose handlers refuse one."""
-INSTANCES = (
-    "/v1/catalog/service/",
-    "/v1/catalog/connect/",
-    "/v1/health/service/",
-    "/v1/health/connect/",
-    "/v1/health/ingress/",
+OF_PEERS = (
+    *(f"/v1/catalog/{start}" for start in ("node", "service", "connect/")),
+    *(f"/v1/health/{name}/" for name in ("node", "checks", "state", "service", "connect", "ingress")),
 )
-"""Routes that answer `?peer=` with no instances."""
+"""The starts of the paths that read imported rows with `?peer=`."""
 
 
 def refused_parameter(path: str, query: Query, presented: Presented) -> str:
@@ -28,6 +25,6 @@ def refused_parameter(path: str, query: Query, presented: Presented) -> str:
             return 'Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'
         if name == "sameness-group" and presented.partition_parameter:
             return 'Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise feature'
-        if name == "peer" and presented.peer_parameter and not path.startswith(INSTANCES):
-            return 'Invalid query parameter: "peer" - this agent has no cluster peering'
+        if name == "peer" and presented.peer_parameter and not path.startswith(OF_PEERS):
+            return 'Invalid query parameter: "peer" - only reads of the catalog and of health can name a peer'
     return ""

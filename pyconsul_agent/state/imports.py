@@ -1,0 +1,193 @@
+"""Writes the nodes, services and checks that are imported from cluster peers.
+
+They have tables of their own, keyed by peer, so nothing that reads or maintains the local catalog can meet them. The
+rules are Consul's, because its servers apply the same commands. `state.peer_catalog` reads the rows.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.state import node_index, registration, virtual_ip
+from pyconsul_agent.state.registration import CHECKS, CRITICAL, EXTINCTION, NODES, SERVICES
+from pyconsul_agent.state.store import ServiceRow, Txn, kind_index, peer_index, peer_key, service_index
+from pyconsul_agent.structs.base import equal_but_for_indexes
+from pyconsul_agent.structs.catalog import Node, NodeService
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
+from pyconsul_agent.structs.service_rules import meta_problem
+
+RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
+
+
+def checks_of(request: RegisterRequest) -> tuple[HealthCheck, ...]:
+    """Return all checks of a registration."""
+    return (*((request.check,) if request.check else ()), *(request.checks or ()))
+
+
+def peers_named(request: RegisterRequest) -> set[str]:
+    """Return the peers that any part of a registration names. It is empty for a local one."""
+    names = {request.peer_name, *(check.peer_name for check in checks_of(request))}
+    if request.service is not None:
+        names.add(request.service.peer_name)
+    return names - {""}
+
+
+def register(txn: Txn, request: RegisterRequest) -> None:
+    """Apply a registration that names a peer. Raises RPCError."""
+    if peers_named(request) != {request.peer_name}:
+        raise RPCError("a registration names several peers")
+    node = ImportedNode(txn, request.peer_name, request.node)
+    node.put(registration.node_of(request), keep_existing=request.skip_node_update)
+    if request.service is not None:
+        node.put_service(replace(request.service, peer_name=request.peer_name))
+    for check in checks_of(request):
+        node.put_check(replace(check, peer_name=request.peer_name))
+
+
+def deregister(txn: Txn, request: DeregisterRequest) -> None:
+    """Apply a deregistration that names a peer."""
+    node = ImportedNode(txn, request.peer_name, request.node)
+    if request.service_id:
+        node.delete_service(request.service_id)
+    elif request.check_id:
+        node.delete_check(request.check_id)
+    else:
+        node.delete()
+
+
+class ImportedNode:
+    """Changes one node of a peer, and that peer's entries in the index table."""
+
+    def __init__(self, txn: Txn, peer: str, name: str) -> None:
+        self._txn = txn
+        self._nodes = txn.tables.imported_nodes
+        self._services = txn.tables.imported_services
+        self._checks = txn.tables.imported_checks
+        self._peer = peer
+        self._name = name
+        self._node_index = node_index.PREFIX + name.lower()
+
+    def put(self, node: Node, *, keep_existing: bool) -> None:
+        """Insert, update or rename the node. Raises RPCError."""
+        if not node.node:
+            raise RPCError("a node needs a name")
+        old = self._nodes.get(self._key())
+        if old is not None and (keep_existing or equal_but_for_indexes(old, node)):
+            return
+        if node.id and (old is None or old.id.lower() != node.id.lower()):
+            old = self._take_id(node, old)
+        self._txn.put(self._nodes, self._key(), self._dated(node, old))
+        self._raise(NODES, self._node_index)
+        self._raise_services()
+
+    def put_service(self, service: NodeService) -> None:
+        """Insert or update an instance. Raises RPCError."""
+        if problem := meta_problem(service.meta, allow_reserved=True):
+            raise RPCError(problem)
+        service = virtual_ip.with_addresses(self._txn, registration.stored_form(service), self._peer)
+        existing = self._services.get(self._key(service.id))
+        old = existing.service if existing is not None else None
+        # compat: Consul does not write an instance that differs only in these two fields.
+        if old is not None and equal_but_for_indexes(
+            old, replace(service, socket_path=old.socket_path, locality=old.locality)
+        ):
+            return
+        self._txn.put(self._services, self._key(service.id), ServiceRow(self._name, self._dated(service, old)))
+        self._raise(SERVICES, NODES, self._node_index, service_index(service.service), kind_index(service.kind))
+        if old is not None:
+            self._left(old)
+
+    def put_check(self, check: HealthCheck) -> None:
+        """Insert or update a check. Raises RPCError."""
+        if check.node.lower() != self._name.lower():
+            raise RPCError(f'check node "{check.node}" does not match node "{self._name}"')
+        check = replace(check, status=check.status or CRITICAL)
+        if check.service_id:
+            row = self._services.get(self._key(check.service_id))
+            if row is None:
+                raise RPCError("Missing service registration")
+            check = replace(check, service_name=row.service.service, service_tags=row.service.tags)
+        old = self._checks.get(self._key(check.check_id))
+        if old is not None and registration.same_check(old, check):
+            return
+        self._txn.put(self._checks, self._key(check.check_id), self._dated(check, old))
+        self._raise(CHECKS)
+        self._raise_services(check.service_id)
+        if old is not None and old.service_id != check.service_id:
+            self._raise_services(old.service_id)
+
+    def delete(self) -> None:
+        """Delete the node with all that belongs to it."""
+        if self._nodes.get(self._key()) is None:
+            return
+        for row in self._services.scan(self._key("")):
+            self.delete_service(row.service.id)
+        for check in self._checks.scan(self._key("")):
+            self.delete_check(check.check_id)
+        self._txn.delete(self._nodes, self._key())
+        self._txn.delete_index(peer_index(self._peer, self._node_index))
+        self._raise(NODES, node_index.EXTINCTION)
+
+    def delete_service(self, service_id: str) -> None:
+        """Delete an instance with its checks."""
+        row = self._services.get(self._key(service_id))
+        if row is None:
+            return
+        for check in self._checks.lookup("node_service", self._key(service_id)):
+            self.delete_check(check.check_id)
+        self._txn.delete(self._services, self._key(service_id))
+        self._raise(CHECKS, SERVICES, NODES, self._node_index)
+        if not self._left(row.service):
+            virtual_ip.release(self._txn, row.service.service, peer=self._peer)
+
+    def delete_check(self, check_id: str) -> None:
+        """Delete a check."""
+        check = self._checks.get(self._key(check_id))
+        if check is None:
+            return
+        self._txn.delete(self._checks, self._key(check_id))
+        self._raise_services(check.service_id)
+        self._raise(CHECKS)
+        if not check.service_id:
+            self._raise(SERVICES)
+
+    def _take_id(self, node: Node, old: Node | None) -> Node | None:
+        """Delete the node that had this ID under another name. Return the row that `node` replaces."""
+        renamed = self._nodes.first("id", peer_key(self._peer, node.id))
+        health = self._checks.get(self._key(registration.SERF_HEALTH))
+        if old is not None and (old.id or renamed) and health is not None and health.status != CRITICAL:
+            raise RPCError(f"Node name {node.node} is reserved by node {old.id}")
+        if renamed is None:
+            return old
+        ImportedNode(self._txn, self._peer, renamed.node).delete()
+        return renamed
+
+    def _left(self, old: NodeService) -> bool:
+        """Raise the indexes of reads that showed a replaced or deleted instance. Return whether its name remains."""
+        self._raise(kind_index(old.kind))
+        other = self._services.first("name", peer_key(self._peer, old.service))
+        if other is None:
+            self._txn.delete_index(peer_index(self._peer, service_index(old.service)))
+            self._raise(EXTINCTION)
+            return False
+        self._raise(service_index(old.service), service_index(other.service.service))
+        return True
+
+    def _key(self, *parts: str) -> bytes:
+        return peer_key(self._peer, self._name, *parts)
+
+    def _dated(self, row: RowT, old: RowT | None) -> RowT:
+        created = old.create_index if old is not None else self._txn.index
+        return replace(row, create_index=created, modify_index=self._txn.index)
+
+    def _raise(self, *names: str) -> None:
+        self._txn.raise_index(*(peer_index(self._peer, name) for name in names))
+
+    def _raise_services(self, service_id: str = "") -> None:
+        """Raise the indexes of one instance, or of all on the node."""
+        one = self._services.get(self._key(service_id)) if service_id else None
+        for row in self._services.scan(self._key("")) if one is None else [one]:
+            self._raise(service_index(row.service.service), kind_index(row.service.kind))

@@ -1,0 +1,94 @@
+"""Shows the rows of one cluster peer as a store of their own, so that every read of the catalog works on them."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypeVar, cast
+
+from pyconsul_agent.state.store import INDEX_TABLE, Store, Tables, peer_index, peer_key, raw
+from pyconsul_agent.state.table import Table
+from pyconsul_agent.state.watch import IMPORTED, WatchSet
+from pyconsul_agent.structs.slices import Steps
+
+RowT = TypeVar("RowT")
+
+CATALOG_TABLES = ("nodes", "services", "checks")
+_EMPTY = Tables()
+
+
+class _PeerRows(Generic[RowT]):
+    """The reading half of a `Table`, for the rows whose keys and index keys start with a peer's prefix."""
+
+    def __init__(self, table: Table[RowT], prefix: bytes) -> None:
+        self._table = table
+        self._prefix = prefix
+
+    @property
+    def rows(self) -> dict[bytes, RowT]:
+        return {key.removeprefix(self._prefix): self._table.rows[key] for key in self._table.keys(self._prefix)}
+
+    def get(self, key: bytes) -> RowT | None:
+        return self._table.get(self._prefix + key)
+
+    def scan(self, prefix: bytes = b"") -> list[RowT]:
+        return self._table.scan(self._prefix + prefix)
+
+    def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
+        return self._table.scan_in_steps(self._prefix + prefix)
+
+    def first(self, index: str, key: bytes) -> RowT | None:
+        return self._table.first(index, self._prefix + key)
+
+    def lookup(self, index: str, key: bytes) -> list[RowT]:
+        return self._table.lookup(index, self._prefix + key)
+
+    def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
+        return self._table.lookup_in_steps(index, self._prefix + key)
+
+
+class _PeerTables:
+    """Stands for `Tables`. Local gateways and config entries do not apply to a peer's rows, so they are empty here."""
+
+    def __init__(self, tables: Tables, peer: str, *, is_hidden: bool) -> None:
+        source, prefix = _EMPTY if is_hidden else tables, peer_key(peer, "")
+        self.nodes = _PeerRows(source.imported_nodes, prefix)
+        self.services = _PeerRows(source.imported_services, prefix)
+        self.checks = _PeerRows(source.imported_checks, prefix)
+        self.index = tables.index
+        self.system_metadata = tables.system_metadata
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(_EMPTY, name)
+
+
+class _PeerStore:
+    """What queries use of a `Store`."""
+
+    hidden_services: frozenset[str] = frozenset()
+
+    def __init__(self, store: Store, peer: str, *, is_hidden: bool) -> None:
+        self.tables = _PeerTables(store.tables, peer, is_hidden=is_hidden)
+        self._store = store
+        self._peer = peer
+
+    def index(self, *names: str) -> int:
+        return self._store.index(*(peer_index(self._peer, name) for name in names))
+
+
+def peer_catalog(store: Store, peer: str, *, is_hidden: bool = False) -> Store:
+    """Return a peer's rows as a store for reading. With `is_hidden` it has no rows, but the same indexes."""
+    return cast(Store, _PeerStore(store, peer, is_hidden=is_hidden))
+
+
+def watch_at_peer(watch: WatchSet, peer: str, looked_at: WatchSet) -> None:
+    """Add to `watch` what a read of `peer_catalog` has noted in `looked_at`, under the keys of the real tables."""
+    for touches, note in ((looked_at.rows, watch.row), (looked_at.prefixes, watch.prefix)):
+        for table, key in touches:
+            if table == INDEX_TABLE:
+                note(table, raw(peer_index(peer, "")) + key)
+            elif table.partition(".")[0] in CATALOG_TABLES:
+                note(IMPORTED + table, peer_key(peer, "") + key)
+
+
+def has_imports(tables: Tables, peer: str) -> bool:
+    """Return whether any row was imported from a peer. Every service and check has a node."""
+    return tables.imported_nodes.has_prefix(peer_key(peer, ""))
