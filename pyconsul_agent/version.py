@@ -73,7 +73,7 @@ class Presented:
     node_indexes: bool = _since(1, 13)
     """The services of a node have an index of their own, which leaders switch on once every server has it."""
     peer_parameter: bool = _added(1, 13)
-    """`?peer=` asks for the instances of a cluster peer, of which there are none."""
+    """`?peer=` asks for the rows of a cluster peer, and servers can apply the commands of peering."""
     dns_later_names: bool = _added(1, 15)
     """`_<query>._tcp.query`, `<service>.virtual` and `<datacenter>.dc` are understood."""
     filters_service_names: bool = _added(1, 14)

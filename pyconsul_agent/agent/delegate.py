@@ -95,6 +95,9 @@ class Delegate(Caller, Snapshotter, Protocol):
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         """Have the leader hand over to another server. Raises RPCError."""
 
+    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """As `call`, for a method of peering. Consul's servers offer those only by gRPC."""
+
     async def leave(self) -> None:
         """Leave in order; returns when the cluster has let go of this agent or the time for it is over."""
 

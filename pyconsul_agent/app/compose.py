@@ -186,6 +186,8 @@ class Agent:
         )
         leaves = factories.make_leaves(env, node, self._cache, log)
         self._grpc = xds.make_port(options, env, self._registry, self._cache, leaves, node.tokens, log.named("envoy"))
+        if not isinstance(node, ClientNode):
+            self._grpc.claim = node.peering.claim
         table = routes(
             options,
             node,

@@ -35,7 +35,7 @@ from pyconsul_agent.interfaces.http.notifications import Notifications
 from pyconsul_agent.interfaces.http.operator import USAGE, Operator
 from pyconsul_agent.interfaces.http.orders import NodeOrders
 from pyconsul_agent.interfaces.http.params import Defaults
-from pyconsul_agent.interfaces.http.peering import Peering
+from pyconsul_agent.interfaces.http.peering import PeeringEndpoints
 from pyconsul_agent.interfaces.http.query import PreparedQueries
 from pyconsul_agent.interfaces.http.server.key_writes import WritePath
 from pyconsul_agent.interfaces.http.server.routes import Family, Route
@@ -88,7 +88,7 @@ def routes(
         Operator(delegate, defaults),
         NodeOrders(delegate, defaults),
         Notifications(delegate, defaults),
-        Peering(defaults),
+        PeeringEndpoints(delegate, defaults),
         Keyring(delegate, defaults),
         PreparedQueries(delegate, defaults, cache),
         InternalUI(

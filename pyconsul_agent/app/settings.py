@@ -16,7 +16,7 @@ from pyconsul_agent.config.tls import suites_of
 from pyconsul_agent.config.validate import decode_key
 from pyconsul_agent.env.tls import TLSSettings
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import split
+from pyconsul_agent.hostport import reachable, split
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.recursor import DNS_PORT
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -30,6 +30,7 @@ from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.operator import AutopilotConfig
+from pyconsul_agent.structs.peering import DEFAULT_PORT
 from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.version import Server
@@ -201,6 +202,9 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         wan_port=max(options.ports.serf_wan, 0),
         grpc_port=max(options.ports.grpc, 0) if options.presented.separate_grpc_tls else 0,
         grpc_tls_port=max(options.ports.grpc_tls, 0) if options.presented.separate_grpc_tls else 0,
+        peering_enabled=options.peering.enabled,
+        peering_port=options.ports.grpc_tls if options.ports.grpc_tls > 0 else DEFAULT_PORT,
+        peering_host=_peering_host(options),
         bootstrap=options.bootstrap or options.dev_mode,
         expect=options.bootstrap_expect,
         raft_multiplier=options.performance.raft_multiplier,
@@ -389,3 +393,12 @@ def _recursor(text: str) -> tuple[str, int]:
         return str(ipaddress.ip_address(host)), int(port)
     except ValueError:
         raise ConfigError(f"Invalid recursor address: {text}") from None
+
+
+def _peering_host(options: Options) -> str:
+    """Return where a server listens for peers, or an empty text if the listener of `ports.grpc_tls` covers that."""
+    at = options.resolved
+    if options.ports.grpc_tls <= 0:
+        return at.bind
+    own = at.advertise if reachable(at.bind) != at.bind else at.bind  # a wildcard would collide with that listener
+    return "" if any(host == own or reachable(host) != host for host in at.grpc_tls) else own

@@ -14,7 +14,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownMember
+from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownMember, UnknownMethod
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
@@ -244,6 +244,13 @@ class ClientNode(LanMember):
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         by_rpc = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)
         await self._streams.transfer_leader(by_rpc, request)
+
+    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        try:
+            return await self.call(method, request)
+        except UnknownMethod as unknown:
+            reply: ReplyT = await self._streams.at_consul(unknown, method, request)
+            return reply
 
     def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         """A subscription at a server, for `agent.cache`."""

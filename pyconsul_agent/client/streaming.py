@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import NoServers, RPCError
+from pyconsul_agent.errors import NoServers, RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
+from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire import subscribe
@@ -68,6 +69,12 @@ class Streams:
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
         await transfer(by_rpc, request, self._connections(), lambda: next(iter(self._candidates()), None))
+
+    async def at_consul(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
+        """Repeat a call of peering by gRPC, as Consul's servers offer it. Raises RPCError."""
+        from pyconsul_agent.runtime.rpc.grpc_peering import at_consul
+
+        return await at_consul(unknown, method, request, self._connections(), next(iter(self._candidates()), None))
 
     def forget(self, server: ServerAddress) -> None:
         """A server has left."""

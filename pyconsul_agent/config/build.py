@@ -61,7 +61,8 @@ GONE = {
 
 WITHOUT_EFFECT = {
     "auto_config", "primary_gateways", "primary_gateways_interval",
-    "peering", "xds", "enable_xds_load_balancing", "performance.enable_xds_load_balancing",
+    "peering.test_allow_peer_registrations",
+    "xds", "enable_xds_load_balancing", "performance.enable_xds_load_balancing",
     "performance.grpc_keepalive_interval", "performance.grpc_keepalive_timeout", "feature_gates", "experiments",
     "cloud", "raft_logstore", "raft_boltdb", "server_rejoin_age_max",
     "telemetry.retry_failed_connection", "telemetry.enable_host_metrics", "telemetry.certificate",

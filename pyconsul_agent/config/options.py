@@ -306,6 +306,12 @@ class Connect(Record, kw_only=True):
     enable_mesh_gateway_wan_federation: bool = flag(debug="ConnectMeshGatewayWANFederationEnabled")
 
 
+class PeeringOptions(Record, kw_only=True):
+    """Cluster peering."""
+
+    enabled: bool = flag(True)
+
+
 class AutoEncrypt(Record, kw_only=True):
     """Certificates handed out by servers."""
 
@@ -517,6 +523,7 @@ class Options(Record, kw_only=True):
     backup: BackupOptions = section(BackupOptions())
     enrolled: Enrolled | None = derived(None)
     connect: Connect = section(Connect())
+    peering: PeeringOptions = section(PeeringOptions())
     default_intention_policy: str = text()
     default_query_time: float = duration(300.0, debug="DefaultQueryTime")
     max_query_time: float = duration(600.0, debug="MaxQueryTime")

@@ -12,6 +12,7 @@ from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.operator import AutopilotConfig
+from pyconsul_agent.structs.peering import DEFAULT_PORT
 from pyconsul_agent.structs.raft import Server, Suffrage
 from pyconsul_agent.swim.config import WAN, SwimConfig
 from pyconsul_agent.version import REFERENCE, Presented
@@ -47,6 +48,10 @@ class ServerConfig(MemberConfig, kw_only=True):
     grpc_port: int = 0
     grpc_tls_port: int = 0
     """Both are only announced by gossip; 0 is none."""
+    peering_enabled: bool = True
+    peering_port: int = DEFAULT_PORT
+    peering_host: str = ""
+    """Where peers are accepted. Empty if the agent's own gRPC port listens there, and passes their connections on."""
 
     bootstrap: bool = False
     expect: int = 0

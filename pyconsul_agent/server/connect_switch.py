@@ -34,6 +34,10 @@ class ConnectSwitch:
     def _duty(self) -> CADuty:
         return self._make_ca()
 
+    async def create_ca(self) -> None:
+        """As the leader, turn Connect on where it follows the state. Raises RPCError."""
+        await self._duty.authority.initialize()
+
     async def establish(self) -> None:
         """`CADuty.establish`, if Connect is on."""
         if ca := self.ca():

@@ -44,7 +44,9 @@ class ServerMeasures:
         *,
         datacenter: str,
         journal: Journal | None = None,
+        more: Callable[[], Iterable[Gauge]] = tuple,
     ) -> None:
+        self._more = more
         self._journal = journal
         self._raft = raft
         self._store = store
@@ -65,6 +67,7 @@ class ServerMeasures:
             yield "history.bytes", row_bytes, {}
             yield "history.value_bytes", value_bytes, {}
         yield from self._services.read()
+        yield from self._more()
         watchers = len(self._store().watchers)
         yield "rpc.queries_blocking", watchers, {}
         yield "runtime.watchers", watchers, {}

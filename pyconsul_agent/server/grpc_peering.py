@@ -1,85 +1,111 @@
-"""The reads of `PeeringService`, which Consul's agents call for their proxies and for `/v1/peerings`."""
+"""`PeeringService` on the server port, which Consul's agents call for `/v1/peering` and for their proxies.
+
+Each method is translated into our own RPC, for its forwarding, ACLs and blocking queries.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.fsm.opaque.peering import NAME, STREAM_STATUS
+from pyconsul_agent.fsm.opaque.peering import NAME
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata, UnaryMethod
+from pyconsul_agent.server.peering.acceptor import exchange_secret
 from pyconsul_agent.server.protocols import Remote
-from pyconsul_agent.structs.methods import PEERING_LIST, PEERING_TRUST_BUNDLES, Method
-from pyconsul_agent.structs.peering import IndexedMessages
+from pyconsul_agent.state.store import raw
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.peering import IndexedMessages, PeeringRequest
+from pyconsul_agent.structs.requests import QueryMeta
+from pyconsul_agent.wire import peering
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint
 from pyconsul_agent.wire.grpc import GRPCError, Status
-from pyconsul_agent.wire.protobuf import bytes_field, number_field
+from pyconsul_agent.wire.protobuf import Message, bytes_field, number_field
 from pyconsul_agent.wire.raw_message import RawMessage
 
-SERVICE = "/hashicorp.consul.internal.peering.PeeringService/"
+ReplyT = TypeVar("ReplyT")
+Reply = tuple[bytes, Metadata]
 
 
-def peering_reads(call: Remote) -> dict[str, UnaryMethod]:
-    """The methods by path. They go the way of our own RPC, for its ACLs and blocking queries."""
-    reads = {
+def peering_methods(call: Remote) -> dict[str, UnaryMethod]:
+    """Return the methods by path."""
+    served: dict[str, Callable[[Remote, bytes, Metadata], Awaitable[Reply]]] = {
+        "GenerateToken": partial(_write, methods.PEERING_GENERATE_TOKEN, peering.GENERATE_REQUEST),
+        "Establish": partial(_write, methods.PEERING_ESTABLISH, peering.ESTABLISH_REQUEST),
+        "PeeringDelete": partial(_write, methods.PEERING_DELETE, peering.NAME_REQUEST),
         "PeeringList": _peerings,
         "PeeringRead": _peering,
         "TrustBundleListByService": _bundles,
         "TrustBundleRead": _bundle,
     }
-    return {SERVICE + name: partial(read, call) for name, read in reads.items()}
+    return {
+        **{peering.PEERING_SERVICE + name: partial(method, call) for name, method in served.items()},
+        # A follower of Consul forwards a dialer's call here.
+        peering.EXCHANGE_PATH: partial(exchange_secret, partial(call, methods.PEERING_EXCHANGE)),
+    }
 
 
-async def _read(call: Remote, method: Method[Any, IndexedMessages], asked: Metadata, **more: str) -> IndexedMessages:
-    try:
-        request = method.request(
-            token=asked.get("x-consul-token", ""),
-            min_query_index=parse_uint(asked.get("min-query-index", "0")),
-            max_query_time=_wait(asked.get("max-query-time", "0")),
-            allow_stale=True,
-            **more,
-        )
-    except ValueError as error:
-        raise GRPCError(Status.INVALID_ARGUMENT, str(error)) from None
+async def _call(call: Remote, method: Method[Any, ReplyT], request: Any) -> ReplyT:
     try:
         return await call(method, request)
+    except GRPCError:
+        raise
     except RPCError as error:
         raise GRPCError(Status.UNKNOWN, str(error)) from error
 
 
-async def _read_peerings(call: Remote, asked: Metadata) -> IndexedMessages:
-    """Each with an empty status of its stream: Consul's agents cannot show one without."""
-    reply = await _read(call, PEERING_LIST, asked)
-    return replace(reply, messages=tuple(row + bytes_field(STREAM_STATUS, b"") for row in reply.messages))
+async def _write(
+    method: Method[PeeringRequest, Any], form: Message[PeeringRequest], call: Remote, body: bytes, asked: Metadata
+) -> Reply:
+    result = await _call(call, method, replace(form.decode(body), token=asked.get("x-consul-token", "")))
+    return bytes_field(1, raw(result)) if isinstance(result, str) else b"", {}
 
 
-def _wait(text: str) -> int:
-    return parse_uint(text) if text.isdigit() else parse_duration(text)
+async def _read(call: Remote, method: Method[Any, ReplyT], asked: Metadata, **more: Any) -> ReplyT:
+    wait = asked.get("max-query-time", "0")
+    try:
+        request = method.request(
+            token=asked.get("x-consul-token", ""),
+            min_query_index=parse_uint(asked.get("min-query-index", "0")),
+            max_query_time=parse_uint(wait) if wait.isdigit() else parse_duration(wait),
+            **more,
+        )
+    except ValueError as error:
+        raise GRPCError(Status.INVALID_ARGUMENT, str(error)) from None
+    return await _call(call, method, request)
 
 
-def _answer(reply: IndexedMessages, fields: Mapping[str, int], name: str | None = None) -> tuple[bytes, Metadata]:
-    """`fields` has the numbers of the rows and of the index; with `name` only that peer's row is sent."""
-    rows = [row for row in reply.messages if name is None or RawMessage(row).text(NAME).lower() == name.lower()]
-    index = number_field(fields["index"], reply.index) if "index" in fields else b""
-    metadata = {"index": str(reply.index), "knownleader": str(reply.known_leader).lower()}
-    return index + b"".join(bytes_field(fields["rows"], row) for row in rows), metadata
+def _reply(meta: QueryMeta, rows: Iterable[bytes], *, rows_field: int, index_field: int = 0) -> Reply:
+    index = number_field(index_field, meta.index) if index_field else b""
+    metadata = {"index": str(meta.index), "knownleader": str(meta.known_leader).lower()}
+    return index + b"".join(bytes_field(rows_field, row) for row in rows), metadata
 
 
-async def _peerings(call: Remote, body: bytes, asked: Metadata) -> tuple[bytes, Metadata]:
-    return _answer(await _read_peerings(call, asked), {"rows": 1, "index": 2})
+async def _peerings(call: Remote, body: bytes, asked: Metadata) -> Reply:
+    reply = await _read(call, methods.PEERING_STATES, asked)
+    return _reply(reply, map(peering.PEERING.encode, reply.peerings), rows_field=1, index_field=2)
 
 
-async def _peering(call: Remote, body: bytes, asked: Metadata) -> tuple[bytes, Metadata]:
-    return _answer(await _read_peerings(call, asked), {"rows": 1}, RawMessage(body).text(1))
+async def _peering(call: Remote, body: bytes, asked: Metadata) -> Reply:
+    reply, name = await _read(call, methods.PEERING_STATES, asked), RawMessage(body).text(1).lower()
+    rows = [peering.PEERING.encode(each) for each in reply.peerings if each.name.lower() == name]
+    return _reply(reply, rows, rows_field=1)
 
 
-async def _bundles(call: Remote, body: bytes, asked: Metadata) -> tuple[bytes, Metadata]:
+async def _read_bundles(call: Remote, asked: Metadata, service: str = "") -> IndexedMessages:
+    return await _read(call, methods.PEERING_TRUST_BUNDLES, asked, allow_stale=True, service_name=service)
+
+
+async def _bundles(call: Remote, body: bytes, asked: Metadata) -> Reply:
     request = RawMessage(body)
-    service = "" if request.text(4) == "mesh-gateway" else request.text(1)
-    return _answer(await _read(call, PEERING_TRUST_BUNDLES, asked, service_name=service), {"index": 1, "rows": 2})
+    reply = await _read_bundles(call, asked, "" if request.text(4) == "mesh-gateway" else request.text(1))
+    return _reply(reply, reply.messages, rows_field=2, index_field=1)
 
 
-async def _bundle(call: Remote, body: bytes, asked: Metadata) -> tuple[bytes, Metadata]:
-    return _answer(await _read(call, PEERING_TRUST_BUNDLES, asked), {"index": 1, "rows": 2}, RawMessage(body).text(1))
+async def _bundle(call: Remote, body: bytes, asked: Metadata) -> Reply:
+    reply, name = await _read_bundles(call, asked), RawMessage(body).text(1).lower()
+    rows = [row for row in reply.messages if RawMessage(row).text(NAME).lower() == name]
+    return _reply(reply, rows, rows_field=2, index_field=1)

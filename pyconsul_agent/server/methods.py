@@ -60,6 +60,7 @@ class ServerMethods(Record):
     federation: Federation
     connect: ConnectSwitch
     replication: EntryReplication | None
+    blocking: Blocking
 
 
 def offered(
@@ -134,7 +135,7 @@ def offered(
     if (config.connect_enabled or config.connect_follows_state) and not config.is_primary:
         replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication, gate)
     endpoints = [endpoint for family in families for endpoint in family.endpoints()]
-    return ServerMethods(endpoints, coordinates, federation, connect, replication)
+    return ServerMethods(endpoints, coordinates, federation, connect, replication, blocking)
 
 
 def _history(core: Core, blocking: Blocking, consistency: Consistency, *, lists: bool) -> History:

@@ -46,6 +46,7 @@ from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
 from pyconsul_agent.server.notifications.notifier import Notifier
 from pyconsul_agent.server.observations import ServerObserver
+from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
@@ -112,8 +113,10 @@ class ServerNode(ServerDelegate):
             methods.endpoints.extend(self._enrolling.endpoints())
         self.notifier = Notifier(core, lambda: core.raft.is_leader and self._leader.ready)
         methods.endpoints.extend(self.notifier.endpoints())
+        self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
+        methods.endpoints.extend(self.peering.endpoints())
         self._leader: LeaderLoop = make_leader_loop(
-            core, autopilot, timers, methods, access, self._leader_wait.news, self._enrolling
+            core, autopilot, timers, methods, access, self._leader_wait.news, self.peering.lead, self._enrolling
         )
         dispatcher: Dispatcher = Dispatcher(
             metered(methods.endpoints, core.meters.rpc, env.clock), consistency, forwarder, self._leader_wait,
@@ -133,7 +136,7 @@ class ServerNode(ServerDelegate):
         diverging = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
         ).lines
-        self.observer = ServerObserver(core, server_states, diverging, self._enrolling)
+        self.observer = ServerObserver(core, server_states, diverging, self._enrolling, self.peering)
         super().__init__(
             core,
             dispatcher,
@@ -141,7 +144,7 @@ class ServerNode(ServerDelegate):
             self._make_snapshots(core, consistency, access.admit),
             ServerMeasures(
                 core.raft, lambda: core.store, core.lan.members, server_states, lambda: len(timers),
-                datacenter=config.datacenter, journal=core.history.journal,
+                datacenter=config.datacenter, journal=core.history.journal, more=self.peering.gauges,
             ),
             LeaderWatch(
                 lambda: facts_of(core, self._bootstrapper.expect, self._search.names()), env.clock, log, diverging
@@ -205,6 +208,12 @@ class ServerNode(ServerDelegate):
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         await self._streaming.transfer_leader(request)
 
+    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        return await self._streaming.call_peering(method, request)
+
+    async def _restart_duties(self) -> None:
+        await self._leader.reassert()
+
     def refusal_totals(self) -> Mapping[str, int]:
         """Return how many connections and calls each limit has refused, by its configuration key."""
         return self._rpc.limit_log.refused + self._service.limiter.limit_log.refused
@@ -236,6 +245,7 @@ class ServerNode(ServerDelegate):
         await self._lan.start()
         self._watcher.start(self._lan)
         await self._search.start()
+        self._tasks.start(self.peering.keep_port(), "peering port")
         self._tasks.start(self._leader_watch.run(), "leader watch")
         self._tasks.start(self._core.evidence.run(), "evidence of health")
         self._tasks.start(self._state_watch.run(), "state watch")

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
+from pyconsul_agent.server.peering.findings import unknown_peers
+from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
@@ -33,8 +35,10 @@ class ServerObserver:
         core: Core,
         server_states: Callable[[], Mapping[str, ServerState]],
         divergence: Callable[[], tuple[str, ...]],
-        enrolling: ServerEnrollment | None = None,
+        enrolling: ServerEnrollment | None,
+        peering: PeeringSwitch,
     ) -> None:
+        self._peering = peering
         self._enrolling = enrolling
         self._core = core
         self._server_states = server_states
@@ -54,6 +58,7 @@ class ServerObserver:
         leads, now = core.raft.is_leader, core.env.clock.monotonic()
         states = list(self._server_states().values()) if leads else []
         commits = core.evidence.commits
+        peerings = tuple(self._peering.peerings()) if leads else ()
         return ServerObservations(
             leads=leads,
             judged=tuple(JudgedServer(_name(each), each.has_vote, each.silence, each.lag) for each in states),
@@ -71,6 +76,9 @@ class ServerObserver:
             lacks_connect_ca=leads and self._lacks_connect_ca(),
             lifetimes=self._lifetimes,
             unattended=self._unattended,
+            peerings=peerings,
+            unknown_peers=unknown_peers(core.store, {each.name.lower() for each in peerings}) if leads else {},
+            peering_port_problem=self._peering.port_problem(),
         )
 
     def _enrolled_servers(self) -> tuple[str, ...]:

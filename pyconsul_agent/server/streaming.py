@@ -9,18 +9,18 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import NoPathToDatacenter, RPCError
+from pyconsul_agent.errors import NoPathToDatacenter, RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.feeds import Feeds
 from pyconsul_agent.server.forward import ServerLookup
 from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER
+from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method
 from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire import netrpc, subscribe
@@ -28,6 +28,9 @@ from pyconsul_agent.wire import netrpc, subscribe
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+
+RequestT = TypeVar("RequestT")
+ReplyT = TypeVar("ReplyT")
 
 
 class Streaming:
@@ -67,13 +70,13 @@ class Streaming:
             from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
             from pyconsul_agent.runtime.rpc.grpc_transfer import PATH
             from pyconsul_agent.server.grpc_operator import transfer_leader
-            from pyconsul_agent.server.grpc_peering import peering_reads
+            from pyconsul_agent.server.grpc_peering import peering_methods
             from pyconsul_agent.server.subscribe import Subscriptions
 
             subscriptions = Subscriptions(
                 self.feeds, self._tokens, self._datacenter, self._elsewhere, self._settled, self._store
             )
-            unary = peering_reads(self._call) if self._call else {}
+            unary = peering_methods(self.call_peering) if self._call else {}
             if self._call:
                 unary[PATH] = partial(transfer_leader, self.transfer_leader, self._datacenter)
             self._server = GRPCServer(self._clock, self._log, {subscribe.PATH: subscriptions.serve}, unary=unary)
@@ -86,6 +89,18 @@ class Streaming:
         assert self._call is not None, "only servers that serve operators are asked"
         by_rpc = self._call(OPERATOR_RAFT_TRANSFER_LEADER, request)
         await transfer(by_rpc, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
+
+    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """Call a method of peering at the leader, be it ours or Consul's. Raises RPCError."""
+        assert self._call is not None, "only servers that serve operators are asked"
+        try:
+            return await self._call(method, request)
+        except UnknownMethod as unknown:
+            from pyconsul_agent.runtime.rpc.grpc_peering import at_consul
+
+            leader = self._servers.server_at(self._leader_address())
+            reply: ReplyT = await at_consul(unknown, method, request, self._connections(), leader)
+            return reply
 
     def _connections(self) -> GRPCPool:
         if self._pool is None:

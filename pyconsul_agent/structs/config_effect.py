@@ -13,15 +13,14 @@ from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of
 
 NAME_MAX = 64
 API_GATEWAYS = "API gateways, their routes and certificates: no gateway is served and no route is bound"
-EXPORTS = "exported services: nothing is exchanged with cluster peers"
+SAMENESS = "sameness groups: they belong to Consul Enterprise"
 OF_KINDS = {
     kinds.API_GATEWAY: API_GATEWAYS,
     kinds.BOUND_API_GATEWAY: API_GATEWAYS,
     kinds.HTTP_ROUTE: API_GATEWAYS,
     kinds.TCP_ROUTE: API_GATEWAYS,
     kinds.INLINE_CERTIFICATE: API_GATEWAYS,
-    kinds.EXPORTED_SERVICES: EXPORTS,
-    kinds.SAMENESS_GROUP: EXPORTS,
+    kinds.SAMENESS_GROUP: SAMENESS,
 }
 JWT = "JWT requirements of intentions: they deny, except at sidecars of Consul's agents"
 REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve nothing, except at Consul's agents"

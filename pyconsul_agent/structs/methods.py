@@ -71,7 +71,16 @@ from pyconsul_agent.structs.operator import (
     RaftStats,
 )
 from pyconsul_agent.structs.orders import OrderOutcome, OrderReport, OrderRequest, Orders
-from pyconsul_agent.structs.peering import IndexedMessages, IndexedPeeredServiceList
+from pyconsul_agent.structs.peering import (
+    ExchangeOutcome,
+    ExchangeRequest,
+    IndexedExports,
+    IndexedMessages,
+    IndexedPeeredServiceList,
+    IndexedPeerings,
+    PeeringRequest,
+    PeeringSignRequest,
+)
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
     ChecksInStateRequest,
@@ -303,7 +312,7 @@ PEERING_GENERATE_TOKEN = Method("Peering.GenerateToken", PeeringRequest, str, wr
 PEERING_SIGN = Method("Peering.Sign", PeeringSignRequest, IssuedCert, write=True)
 PEERING_STATES = Method("Peering.States", DCSpecificRequest, IndexedPeerings)
 PEERING_TRUST_BUNDLES = Method("Peering.TrustBundles", ServiceSpecificRequest, IndexedMessages, where=Where.LOCAL)
-"""Ours. They stand behind reads that name a peer, and behind the gRPC calls of `server/grpc_peering.py`."""
+"""Ours. Consul has them as gRPC calls, which `server/grpc_peering.py` translates."""
 PREPARED_QUERY_APPLY = Method(
     "PreparedQuery.Apply", PreparedQueryRequest, str, write=True, metric="prepared-query.apply"
 )

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, later, wire
 from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.structs.peering import Peering
 
 OWN_NODE = "its node"
 """Among `Observations.refusals`."""
@@ -140,6 +141,10 @@ class ServerObservations(Record, kw_only=True):
     lifetimes: tuple[Lifetime, ...] = ()
     unattended: Mapping[str, str] = field(default_factory=dict)
     """Nodes with checks that nobody runs, and why."""
+    peerings: tuple[Peering, ...] = ()
+    unknown_peers: Mapping[str, str] = field(default_factory=dict)
+    """Names of peers that no peering has, each with what uses it. This and `peerings` are empty unless it leads."""
+    peering_port_problem: str = ""
 
 
 class Observations(Record, kw_only=True):

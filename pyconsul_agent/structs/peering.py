@@ -1,10 +1,150 @@
-"""Replies of the cluster peering RPCs, which only agents of Consul 1.13 and later call."""
+"""Cluster peerings, and the arguments and replies of their RPCs (docs/internals/peering.md)."""
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import wire
-from pyconsul_agent.structs.requests import QueryMeta
+import enum
+from collections.abc import Mapping
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.base import GoStruct, GoTime, wire
+from pyconsul_agent.structs.catalog import Locality
+from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
+
+DEFAULT_PORT = 8503
+
+
+class PeeringState(enum.IntEnum):
+    """ACTIVE and FAILING are never stored: the leader derives them from the stream."""
+
+    UNDEFINED = 0
+    PENDING = 1
+    ESTABLISHING = 2
+    ACTIVE = 3
+    FAILING = 4
+    DELETING = 5
+    TERMINATED = 6
+
+
+class RemoteInfo(GoStruct):
+    """Where a peer is, as it says itself."""
+
+    partition: str = wire("Partition", default="")
+    datacenter: str = wire("Datacenter", default="")
+    locality: Locality | None = wire("Locality", default=None, json_omit=True)
+
+
+class StreamStatus(GoStruct):
+    """What the leader knows about a peering's stream."""
+
+    imported_services: tuple[str, ...] | None = wire("ImportedServices", default=None)
+    exported_services: tuple[str, ...] | None = wire("ExportedServices", default=None)
+    last_heartbeat: GoTime | None = wire("LastHeartbeat", default=None)
+    last_receive: GoTime | None = wire("LastReceive", default=None)
+    last_send: GoTime | None = wire("LastSend", default=None)
+    cause: str = wire("Cause", default="", json_omit=True)
+    """Ours: why the peering is not active, or what fails although it is."""
+    since: GoTime | None = wire("Since", default=None, json_omit=True)
+    """Ours: since when this leader has seen the current state."""
+
+
+class Peering(GoStruct):
+    """One end of a peering. The end that generated the token accepts connections, and the other one dials."""
+
+    id: str = wire("ID", default="")
+    name: str = wire("Name", default="")
+    partition: str = wire("Partition", default="", json_omit=True)
+    deleted_at: GoTime | None = wire("DeletedAt", default=None, json_omit=True)
+    meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
+    state: int = wire("State", default=0)
+    peer_id: str = wire("PeerID", default="", json_omit=True)
+    """The acceptor's ID of this peering. Only the dialer has it, and the next three fields."""
+    peer_ca_pems: tuple[str, ...] | None = wire("PeerCAPems", default=None, json_omit=True)
+    peer_server_name: str = wire("PeerServerName", default="", json_omit=True)
+    peer_server_addresses: tuple[str, ...] | None = wire("PeerServerAddresses", default=None, json_omit=True)
+    stream_status: StreamStatus | None = wire("StreamStatus", default=None)
+    create_index: int = wire("CreateIndex", default=0)
+    modify_index: int = wire("ModifyIndex", default=0)
+    remote: RemoteInfo | None = wire("Remote", default=None)
+    manual_server_addresses: tuple[str, ...] | None = wire("ManualServerAddresses", default=None, json_hidden=True)
+
+    @property
+    def dial_addresses(self) -> tuple[str, ...]:
+        """The addresses to dial, which an acceptor lacks. Those given by hand replace those that the peer sends."""
+        return self.manual_server_addresses or self.peer_server_addresses or ()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this end or the other one has deleted it."""
+        return self.state in (PeeringState.DELETING, PeeringState.TERMINATED)
+
+
+class TrustBundle(Record, kw_only=True):
+    """The roots of a peer's Connect CA."""
+
+    trust_domain: str = ""
+    peer_name: str = ""
+    partition: str = ""
+    root_pems: tuple[str, ...] | None = None
+    exported_partition: str = ""
+
+
+class PeeringToken(GoStruct):
+    """What `generate-token` gives to the other cluster, as JSON in base64."""
+
+    ca: tuple[str, ...] | None = wire("CA", default=None)
+    manual_server_addresses: tuple[str, ...] | None = wire("ManualServerAddresses", default=None)
+    server_addresses: tuple[str, ...] | None = wire("ServerAddresses", default=None)
+    server_name: str = wire("ServerName", default="")
+    peer_id: str = wire("PeerID", default="")
+    establishment_secret: str = wire("EstablishmentSecret", default="", secret=True)
+    remote: RemoteInfo = wire("Remote", default=RemoteInfo())
+
+
+class PeeringRequest(WriteRequest):
+    """Arguments of `Peering.GenerateToken`, `Peering.Establish` and `Peering.Delete`."""
+
+    datacenter: str = wire("Datacenter", default="")
+    peer_name: str = wire("PeerName", default="")
+    partition: str = wire("Partition", default="")
+    meta: Mapping[str, str] | None = wire("Meta", default=None)
+    server_external_addresses: tuple[str, ...] | None = wire("ServerExternalAddresses", default=None)
+    peering_token: str = wire("PeeringToken", default="", secret=True)
+
+
+class ExchangeRequest(WriteRequest):
+    """Arguments of `Peering.Exchange`, which a server sends to its leader for a dialer."""
+
+    datacenter: str = wire("Datacenter", default="")
+    peer_id: str = wire("PeerID", default="")
+    establishment_secret: str = wire("EstablishmentSecret", default="", secret=True)
+
+
+class ExchangeOutcome(GoStruct):
+    """Either the secret for streams, or why the token is refused."""
+
+    stream_secret: str = wire("StreamSecret", default="", secret=True)
+    refusal: str = wire("Refusal", default="")
+
+
+class PeeringSignRequest(WriteRequest):
+    """Arguments of `Peering.Sign`. `key` proves that the caller is a server: only the replicated state has it."""
+
+    datacenter: str = wire("Datacenter", default="")
+    csr: str = wire("CSR", default="")
+    key: str = wire("Key", default="", secret=True)
+
+
+class IndexedPeerings(QueryMeta):
+    """Reply of `Peering.List`."""
+
+    peerings: tuple[Peering, ...] = wire("Peerings", default=())
+
+
+class IndexedExports(QueryMeta):
+    """Reply of `Peering.Exports`: the peers of each exported service."""
+
+    services: Mapping[str, tuple[str, ...]] | None = wire("Services", default=None)
 
 
 class IndexedPeeredServiceList(QueryMeta):
@@ -14,6 +154,6 @@ class IndexedPeeredServiceList(QueryMeta):
 
 
 class IndexedMessages(QueryMeta):
-    """Peerings or trust bundles, each as the protobuf message that a leader of Consul has stored."""
+    """Trust bundles, each as the protobuf message that is stored."""
 
     messages: tuple[bytes, ...] = wire("Messages", default=())

@@ -199,6 +199,10 @@ VARYING = (
             "health.instances",
             "ours: instances, labels service and status (healthy, failing, maintenance); on servers; 1,000 services",
         ),
+        ("peering.healthy", "1 while a peering's stream works, else 0; on the leader, labels peer_name and peer_id"),
+        ("peering.exported_services", "services that are exported to a peer; the same labels"),
+        ("peering.imported_services", "ours: services that a peer exports to this cluster; the same labels"),
+        ("peering.silent_seconds", "ours: for how long this leader has heard nothing from a peer; the same labels"),
         ("agent.tls.cert.expiry", "seconds until the agent's certificate ends; only where there is one"),
     )
 )

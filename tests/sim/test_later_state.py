@@ -135,8 +135,8 @@ def test_a_peering_reaches_a_new_server_through_a_restored_backup():
         joined.start()
         await asyncio.sleep(15)
         assert joined.server.machine.store.tables.opaque.scan() == kept
-        assert (await run.json("server1", "/v1/status/diagnosis"))["Divergence"] == [
-            "kept for snapshots, without effect here: cluster peerings"
+        assert [(each["Name"], each["State"]) for each in await run.json("joined", "/v1/peerings")] == [
+            ("East", "PENDING")
         ]
 
     with_agents(scenario)

@@ -131,6 +131,12 @@ KINDS: Mapping[str, Kind] = {
     "notifications-failing": Kind(
         "Check the receiver and its URL, then run `notify test`. The messages wait, and are sent when it works.", HOLD_S
     ),
+    "peering-failing": Kind(
+        "Check that the dialer reaches the other cluster's servers. See `peering list` at both.", HOLD_S
+    ),
+    "peering-terminated": Kind("Remove it with `peering delete`. To peer again, generate a new token."),
+    "peering-port-closed": Kind("Free that port, or set ports.grpc_tls to another one on every server.", HOLD_S),
+    "peer-unknown": Kind("Compare the name with `peering list`. Correct or remove it, or make that peering.", HOLD_S),
     "data-set-aside": Kind("Take what you need from it, as the manual's page on restoring says, and delete it."),
     "client-not-returned": Kind(
         "Start it, or read its log. If the earlier servers are lost, run `cluster takeover`. If the client is gone for "

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from pyconsul_agent.agent.findings import progress_rules
 from pyconsul_agent.agent.findings.fault import Fault
+from pyconsul_agent.agent.findings.peering_rules import peerings
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
@@ -264,6 +265,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _gossip,
     _leader,
     _other_leader,
+    peerings,
     _servers,
     _tolerance,
     _missing_servers,

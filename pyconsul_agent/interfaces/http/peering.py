@@ -1,32 +1,146 @@
-"""The HTTP routes that list cluster peerings.
-
-This agent cannot peer, so they are empty; tools ask for them all the same.
-"""
+"""`/v1/peering/`, `/v1/peerings` and `/v1/exported-services`."""
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.access import needs
+from collections.abc import Mapping
+from typing import TypeVar
+
+from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.interfaces.http.handlers import Handlers
-from pyconsul_agent.interfaces.http.params import meta_headers, read_fields
-from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.requests import WAIT_DEFAULT, QueryMeta
+from pyconsul_agent.errors import UnknownMethod
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
+from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.base import GoStruct, converted, seconds, wire
+from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.peering import (
+    IndexedPeerings,
+    Peering,
+    PeeringRequest,
+    PeeringState,
+    RemoteInfo,
+    StreamStatus,
+)
+from pyconsul_agent.structs.requests import WAIT_DEFAULT, DCSpecificRequest
+from pyconsul_agent.wire.go.gojson import Ordered, Rendered, render
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.go.gotypes import quote
+
+T = TypeVar("T")
+
+READ, WRITE = by_servers("peering:read"), by_servers("peering:write")
+OLD_SERVERS = "The servers do not support cluster peering. They need Consul 1.14, or a later pyconsul than 0.3.0."
 
 
-class Peering(Handlers):
-    """Answers each list of peering with an empty one."""
+class _Arguments(GoStruct):
+    """The body of `token` and `establish`."""
+
+    peer_name: str = wire("PeerName", default="")
+    partition: str = wire("Partition", default="")
+    meta: Mapping[str, str] | None = wire("Meta", default=None)
+    server_external_addresses: tuple[str, ...] | None = wire("ServerExternalAddresses", default=None)
+    peering_token: str = wire("PeeringToken", default="")
+
+
+class PeeringEndpoints(ServerHandlers):
+    """Makes, lists and deletes peerings, through servers of either kind."""
+
+    def __init__(self, delegate: Delegate, defaults: Defaults) -> None:
+        super().__init__(delegate, defaults)
+        self._delegate = delegate
 
     def routes(self) -> list[Route]:
         return [
-            Route("/v1/peerings", (("GET", self.empty),), needs("peering:read"), blocking=True),
-            Route("/v1/exported-services", (("GET", self.empty),), needs("mesh:read"), blocking=True),
+            Route("/v1/peering/token", (("POST", self.generate_token),), WRITE),
+            Route("/v1/peering/establish", (("POST", self.establish),), WRITE),
+            Route(
+                "/v1/peering/",
+                (("GET", self.read), ("DELETE", self.delete)),
+                by_servers("peering:read, peering:write"),
+                blocking=True,
+            ),
+            Route("/v1/peerings", (("GET", self.every),), READ, blocking=True),
+            Route("/v1/exported-services", (("GET", self.exports),), by_servers("mesh:read"), blocking=True),
         ]
 
-    async def empty(self, request: Request) -> Response:
-        """An empty list: there is no cluster peering."""
-        fields = read_fields(request, self._defaults)
-        if fields["min_query_index"]:  # answered at once, a watcher would ask in a tight loop
-            await sleep(seconds(fields["max_query_time"] or WAIT_DEFAULT))
-        return self._json([], request, meta_headers(QueryMeta()))
+    async def generate_token(self, request: Request) -> Response:
+        """Generate a token, with which another cluster can peer with this one."""
+        asked = self._arguments(request, "generating a new peering token")
+        token = await self._write(methods.PEERING_GENERATE_TOKEN, replace(asked, peering_token=""))
+        return self._json(Ordered(PeeringToken=token), request)
+
+    async def establish(self, request: Request) -> Response:
+        """Peer with the cluster that has generated a token."""
+        asked = self._arguments(request, "establishing a peering")
+        if not asked.peering_token:
+            raise HTTPError(400, "PeeringToken is required in the payload when establishing a peering.")
+        await self._write(methods.PEERING_ESTABLISH, asked)
+        return self._json(Ordered(), request)
+
+    async def delete(self, request: Request) -> Response:
+        """Delete a peering, and what was imported through it at both ends."""
+        name = name_in_path(request, "/v1/peering/", "Must specify a name to fetch.")
+        await self._write(methods.PEERING_DELETE, PeeringRequest(peer_name=name, **self._write_fields(request)))
+        return Response()
+
+    async def read(self, request: Request) -> Response:
+        """A peering with its state."""
+        name = name_in_path(request, "/v1/peering/", "Must specify a name to fetch.")
+        reply = await self._peerings(request)
+        for peering in reply.peerings:
+            if peering.name.lower() == name.lower():
+                return self._json(_shown(peering), request, meta_headers(reply))
+        raise HTTPError(404, f"Peering not found for {quote(name)}", headers=meta_headers(reply))
+
+    async def every(self, request: Request) -> Response:
+        """Every peering with its state."""
+        reply = await self._peerings(request)
+        return self._json([_shown(peering) for peering in reply.peerings], request, meta_headers(reply))
+
+    async def exports(self, request: Request) -> Response:
+        """The exported services with their peers."""
+        try:
+            reply = await self._caller.call(methods.PEERING_EXPORTS, DCSpecificRequest(**self._read_fields(request)))
+        except UnknownMethod:
+            raise HTTPError(501, "The servers cannot list exports. Read the config entry exported-services.") from None
+        rows = sorted((reply.services or {}).items())
+        shown = [Ordered(Service=name, Consumers=Ordered(Peers=peers)) for name, peers in rows]
+        return self._json(shown, request, meta_headers(reply))
+
+    async def _peerings(self, request: Request) -> IndexedPeerings:
+        asked = DCSpecificRequest(**self._read_fields(request))
+        try:
+            return await self._delegate.call_peering(methods.PEERING_STATES, asked)
+        except UnknownMethod:  # servers that cannot peer have no peerings
+            if asked.min_query_index:  # answered at once, a watcher would ask in a tight loop
+                await sleep(seconds(asked.max_query_time or WAIT_DEFAULT))
+            return IndexedPeerings(index=1)
+
+    async def _write(self, method: Method[PeeringRequest, T], asked: PeeringRequest) -> T:
+        try:
+            return await self._delegate.call_peering(method, asked)
+        except UnknownMethod:
+            raise HTTPError(501, OLD_SERVERS) from None
+
+    def _arguments(self, request: Request, doing: str) -> PeeringRequest:
+        if not request.body:
+            raise HTTPError(400, "The peering arguments must be provided in the body")
+        try:
+            given = decode(_Arguments, parse(request.body))
+        except ValueError as error:
+            raise HTTPError(400, f"Body decoding failed: {error}") from None
+        if not given.peer_name:
+            raise HTTPError(400, f"PeerName is required in the payload when {doing}.")
+        return converted(given, PeeringRequest, **self._write_fields(request))
+
+
+def _shown(peering: Peering) -> Rendered:
+    complete = replace(
+        peering, stream_status=peering.stream_status or StreamStatus(), remote=peering.remote or RemoteInfo()
+    )
+    shown = Rendered(render(complete))
+    shown["State"] = next((state.name for state in PeeringState if state == peering.state), "UNDEFINED")
+    return shown

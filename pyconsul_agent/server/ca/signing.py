@@ -77,6 +77,11 @@ class Signing:
                 raise PermissionDenied(lacks="acl:write" if named.role == SERVER else "mesh:write")
         elif not (rights.node_write(named.name) if named.is_agent else rights.service_write(named.name)):
             raise PermissionDenied(lacks="node:write" if named.is_agent else "service:write", on=named.name)
+        # compat: Consul signs this name for any service, whose holder could then pose as the servers to cluster peers.
+        if named.role != SERVER and any(
+            str(host.value).lower().rstrip(".").endswith(f".peering.{domain}") for host in request.hosts
+        ):
+            raise RPCError("CSR SAN contains a name that is reserved for servers")
         # compat: 1.10 never checks an agent's datacenter. With ACLs it matters: rights here say nothing of nodes there.
         if named.datacenter != self._datacenter and not (named.is_agent and who is UNRESTRICTED):
             raise RPCError(

@@ -1,6 +1,6 @@
 """The cluster peering RPCs that Consul's agents make for each proxy, whether or not there is a peering.
 
-Peerings and trust bundles are answered as a leader of Consul has left them. Nothing is exported or imported.
+No service is exported through a mesh gateway, so those lists are empty.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ OPAQUE = "opaque"
 
 
 class Peerings(StoreFamily):
-    """Reads stored peerings and trust bundles, and answers the other calls with empty lists."""
+    """Reads trust bundles and virtual IPs, and answers the other calls with empty lists."""
 
     @serves(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
     @serves(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
@@ -32,15 +32,6 @@ class Peerings(StoreFamily):
         watch.table(virtual_ip.TABLE)
         services = tuple(row.service for row in store.tables.virtual_ips.scan() if row.service.peer)
         return IndexedPeeredServiceList(index=store.index(f"{virtual_ip.TABLE}.imported"), services=services)
-
-    @queries(methods.PEERING_LIST)
-    def peerings(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:
-        """Every peering."""
-        from pyconsul_agent.fsm.opaque.peering import PEERINGS
-
-        watch.table(OPAQUE)
-        rows = PEERINGS.all(store.tables)
-        return IndexedMessages(index=store.index(PEERINGS.index), messages=tuple(row.data for row in rows))
 
     @queries(methods.PEERING_TRUST_BUNDLES)
     def trust_bundles(self, request: ServiceSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:

@@ -19,7 +19,7 @@ from pyconsul_agent.server.leader.entries import establish_entries
 from pyconsul_agent.server.leader.features import Features
 from pyconsul_agent.server.leader.intentions import IntentionMigration, establish_intentions
 from pyconsul_agent.server.leader.key_expiry import KeyReaper
-from pyconsul_agent.server.leader.loop import LeaderLoop
+from pyconsul_agent.server.leader.loop import Duty, LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
@@ -64,6 +64,7 @@ def make_leader_loop(
     methods: ServerMethods,
     access: AccessControl,
     on_ready: Callable[[], None],
+    peering: Duty,
     enrolling: ServerEnrollment | None = None,
 ) -> LeaderLoop:
     """`on_ready` hears when a new leader may answer reads."""
@@ -112,6 +113,7 @@ def make_leader_loop(
             *([("enrollment", enrolling.lead)] if enrolling else []),
             *([("replication of config entries", methods.replication.run)] if methods.replication else []),
             ("connect CA", connect.run),
+            ("peering", peering),
             ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
         ),
         later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),

@@ -187,6 +187,7 @@ ELSEWHERE = {
     "external_checks.token": ("tests/sim/test_external_checks.py", "def test_the_documented_rights_suffice"),
     "data_dir": ("tests/unit/agent/test_persist.py", "Persistence(files or RealFiles(), str(folder)"),
     "notifications": ("tests/sim/test_notifications.py", "notifications=[block]"),
+    "peering.enabled": ("tests/sim/test_peering.py", "def test_a_configuration_that_forbids_peering"),
     "pid_file": ("tests/unit/app/test_unsupported.py", "pid_file("),
     "register_containers": ("tests/unit/agent/test_containers.py", "make_containers("),
     "server": ("tests/sim/test_cluster.py", "Cluster"),

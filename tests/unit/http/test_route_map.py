@@ -144,6 +144,9 @@ LATER = """
 /v1/operator/usage GET
 /v1/internal/ui/catalog-overview GET
 /v1/internal/service-virtual-ip PUT
+/v1/peering/token POST
+/v1/peering/establish POST
+/v1/peering/ GET DELETE
 /v1/peerings GET
 /v1/exported-services GET
 """

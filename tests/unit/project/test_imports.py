@@ -155,6 +155,7 @@ FOLDERS: dict[str, set[str]] = {
     "server.evidence": {"server"},
     "server.history": {"server"},
     "server.notifications": {"server", "server.endpoints"},
+    "server.peering": {"server", "server.ca", "server.endpoints"},
     "server.leader": {"server", "server.acl", "server.endpoints", "server.endpoints.acl"},
     "sim.checkers": {"sim"},
     "sim.raft": {"sim"},
@@ -167,6 +168,7 @@ PURE_MODULES = {
     "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
     "agent.findings.kinds", "agent.findings.ledger", "agent.findings.rules",
     "agent.outgoing.answer", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",
+    "server.peering.findings", "server.peering.instances", "server.peering.stream",
     "interfaces.dns.finish", "interfaces.dns.plan", "interfaces.dns.resolve",
 }  # fmt: skip
 OPERATING_SYSTEM = {

@@ -1,0 +1,34 @@
+"""Findings about cluster peerings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from pyconsul_agent.agent.findings.fault import Fault
+from pyconsul_agent.structs.diagnosis import WARNING
+from pyconsul_agent.structs.observations import Observations
+from pyconsul_agent.structs.peering import PeeringState, StreamStatus
+
+LISTED_MAX = 10
+
+
+def peerings(seen: Observations) -> Iterator[Fault]:
+    """Yield the faults. They are warnings, because this cluster works, and serves its imports as it last saw them."""
+    yield from islice(_of_streams(seen), LISTED_MAX)
+    for peer, user in islice(seen.server.unknown_peers.items(), LISTED_MAX):
+        yield Fault("peer-unknown", WARNING, "", f"{user} names the peer {peer}, but no peering has that name.", peer)
+    if problem := seen.server.peering_port_problem:
+        yield Fault("peering-port-closed", WARNING, seen.node, f"It cannot accept cluster peers ({problem}).")
+
+
+def _of_streams(seen: Observations) -> Iterator[Fault]:
+    for peering in seen.server.peerings:
+        name, cause = peering.name, (peering.stream_status or StreamStatus()).cause
+        if peering.state == PeeringState.TERMINATED:
+            yield Fault("peering-terminated", WARNING, "", f"The peer {name} has deleted its peering.", name)
+        elif peering.state == PeeringState.ACTIVE and cause:
+            yield Fault("peering-failing", WARNING, "", f"An export to the peer {name} fails ({cause}).", name)
+        elif peering.state in (PeeringState.FAILING, PeeringState.ESTABLISHING):
+            summary = f"There is no connection to the peer {name} ({cause}). Its services may be outdated."
+            yield Fault("peering-failing", WARNING, "", summary, name)

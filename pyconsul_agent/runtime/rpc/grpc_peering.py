@@ -1,0 +1,75 @@
+"""Makes the calls of peering at a server of Consul, which offers them only by gRPC."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Any
+
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError, UnknownMethod
+from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
+from pyconsul_agent.runtime.rpc.pool import ServerAddress
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.methods import Empty, Method
+from pyconsul_agent.structs.peering import IndexedPeerings
+from pyconsul_agent.structs.requests import WAIT_DEFAULT
+from pyconsul_agent.wire import peering
+from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
+from pyconsul_agent.wire.protobuf import BYTES, fields_of
+from pyconsul_agent.wire.raw_message import RawMessage
+
+TIMEOUT_S = 60.0
+
+
+def _peerings(reply: bytes) -> IndexedPeerings:
+    rows = (peering.PEERING.decode(value) for number, kind, value in fields_of(reply) if (number, kind) == (1, BYTES))
+    return IndexedPeerings(index=max(1, RawMessage(reply).integer(2)), peerings=tuple(rows), known_leader=True)
+
+
+_SERVICE = peering.PEERING_SERVICE
+_CALLS: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = {
+    methods.PEERING_GENERATE_TOKEN.name: (
+        f"{_SERVICE}GenerateToken",
+        peering.GENERATE_REQUEST.encode,
+        lambda reply: RawMessage(reply).text(1),
+    ),
+    methods.PEERING_ESTABLISH.name: (f"{_SERVICE}Establish", peering.ESTABLISH_REQUEST.encode, lambda _: Empty()),
+    methods.PEERING_DELETE.name: (f"{_SERVICE}PeeringDelete", peering.NAME_REQUEST.encode, lambda _: Empty()),
+    methods.PEERING_STATES.name: (f"{_SERVICE}PeeringList", lambda _: b"", _peerings),
+    methods.PEERING_EXCHANGE.name: (
+        peering.EXCHANGE_PATH,
+        peering.EXCHANGE_REQUEST.encode,
+        peering.EXCHANGE_REPLY.decode,
+    ),
+}
+
+
+async def at_consul(
+    unknown: UnknownMethod, method: Method[Any, Any], request: Any, pool: GRPCPool, server: ServerAddress | None
+) -> Any:
+    """Repeat a call by gRPC that a server has not known as an RPC. Raises RPCError, and `unknown` if that fails too."""
+    if method.name not in _CALLS or server is None or request.datacenter not in ("", server.datacenter):
+        raise unknown
+    path, encode, decode = _CALLS[method.name]
+    headers, wait_s = [], 0.0
+    if method.is_read and request.min_query_index:
+        wait_s = seconds(request.max_query_time or WAIT_DEFAULT)
+        headers = [("min-query-index", str(request.min_query_index)), ("max-query-time", f"{wait_s}s")]
+    try:
+        calling = pool.call(server, path, encode(request), request.token, headers)
+        async with timeout(wait_s * 1.1 + TIMEOUT_S), aclosing(calling) as replies:
+            return decode(b"".join([reply async for reply in replies]))
+    except TimeoutError:
+        raise RPCError(f"{server} has not responded") from None
+    except DecodeError as error:
+        raise RPCError(f"{server} has sent a malformed response: {error}") from None
+    except NotOffered:
+        raise unknown from None
+    except GRPCError as error:
+        if error.status == Status.UNIMPLEMENTED:
+            raise unknown from None
+        if error.text.startswith("Permission denied"):
+            raise PermissionDenied from None
+        raise

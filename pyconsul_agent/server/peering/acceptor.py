@@ -1,0 +1,99 @@
+"""The two gRPC methods that dialers may call. A peer reaches nothing else."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import ConsulError, RPCError
+from pyconsul_agent.fsm.opaque.peering import PROMOTE
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.peering.leader import TERMINATED, Streams, until_closed
+from pyconsul_agent.server.peering.rows import FAREWELLS, PeeringRows, is_same_secret, secret_step
+from pyconsul_agent.server.peering.session import Receive, Send
+from pyconsul_agent.server.peering.status import one_line
+from pyconsul_agent.structs.peering import ExchangeOutcome, ExchangeRequest, Peering, RemoteInfo
+from pyconsul_agent.wire.grpc import GRPCError, Status
+from pyconsul_agent.wire.peering import EXCHANGE_REPLY, EXCHANGE_REQUEST, STREAM_MESSAGE, Open
+
+OPEN_TIMEOUT_S = 10.0
+Exchange = Callable[[ExchangeRequest], Awaitable[ExchangeOutcome]]
+
+
+async def exchange_secret(exchange: Exchange, body: bytes, _: Mapping[str, str]) -> tuple[bytes, Mapping[str, str]]:
+    """Serve `ExchangeSecret` on any server. `exchange` calls the leader."""
+    try:
+        outcome = await exchange(EXCHANGE_REQUEST.decode(body))
+    except GRPCError:
+        raise
+    except RPCError as error:
+        raise GRPCError(Status.UNAVAILABLE, str(error)) from error
+    if outcome.refusal:
+        raise GRPCError(Status.PERMISSION_DENIED, outcome.refusal)
+    return EXCHANGE_REPLY.encode(outcome), {}
+
+
+class Acceptor:
+    """Serves `StreamResources`. `streams` returns None unless this server leads."""
+
+    def __init__(self, rows: PeeringRows, streams: Callable[[], Streams | None]) -> None:
+        self._rows = rows
+        self._streams = streams
+
+    async def serve(self, _: Mapping[str, str], receive: Receive, send: Send) -> None:
+        """Authenticate a stream, and run it. Raises GRPCError."""
+        streams = self._streams()
+        if streams is None:
+            raise GRPCError(Status.FAILED_PRECONDITION, "cannot establish a peering stream on a follower node")
+        opened = await _first_message(receive)
+        peering = self._rows.with_id(opened.peer_id)
+        try:
+            if peering is None or peering.has_ended:
+                await self._answer_deleted(opened, peering, receive, send)
+            else:
+                await streams.serve(await self._authenticated(peering, opened), receive, send)
+        except GRPCError:
+            raise
+        except ConsulError as error:
+            # Consul's dialer tries the next server at once after this status, and backs off after others.
+            status = Status.ABORTED if self._streams() is streams else Status.FAILED_PRECONDITION
+            raise GRPCError(Status.UNAVAILABLE if isinstance(error, RPCError) else status, str(error)) from error
+
+    async def _authenticated(self, peering: Peering, opened: Open) -> Peering:
+        secrets = self._rows.secrets(peering.id)
+        if peering.dial_addresses:  # the secret of a dialer is its peer's, and opens nothing here
+            raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret")
+        if is_same_secret(secrets.active, opened.stream_secret):
+            return peering
+        if not is_same_secret(secrets.pending, opened.stream_secret):
+            raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret: establish it with a new token")
+        told = opened.remote or RemoteInfo()
+        remote = RemoteInfo(partition=one_line(told.partition), datacenter=one_line(told.datacenter))
+        await self._rows.put(replace(peering, remote=remote), secret_step(peering.id, PROMOTE, secrets.pending))
+        return peering
+
+    async def _answer_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
+        """Tell a dialer that its peering was deleted while it was away."""
+        for farewell in self._rows.farewells():
+            is_ours = farewell.peering.id == opened.peer_id and not farewell.peering.dial_addresses
+            if is_ours and is_same_secret(farewell.secret, opened.stream_secret):
+                await send(TERMINATED)
+                with suppress(TimeoutError):
+                    await until_closed(receive)
+                    await self._rows.delete_metadata(FAREWELLS + opened.peer_id)
+                return
+        if peering is not None:
+            raise GRPCError(Status.ABORTED, "peering is marked as deleted")
+        raise GRPCError(Status.INVALID_ARGUMENT, "the peer does not have this peering: delete it, and peer again")
+
+
+async def _first_message(receive: Receive) -> Open:
+    try:
+        async with timeout(OPEN_TIMEOUT_S):
+            opened = STREAM_MESSAGE.decode(await receive() or b"").open
+    except TimeoutError:
+        opened = None
+    if opened is None:
+        raise GRPCError(Status.INVALID_ARGUMENT, "first message when initiating a peering must be: Open")
+    return opened

@@ -1,0 +1,110 @@
+"""Connects to the servers of the peer that has generated the token."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from pyconsul_agent import hostport
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.env.pem import certificates
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
+from pyconsul_agent.errors import ConsulError, DecodeError, NetError
+from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering.identity import own_remote_info
+from pyconsul_agent.server.peering.status import one_line
+from pyconsul_agent.structs.peering import ExchangeRequest, Peering
+from pyconsul_agent.wire.grpc import GRPCError, encode_message
+from pyconsul_agent.wire.peering import (
+    EXCHANGE_PATH,
+    EXCHANGE_REPLY,
+    EXCHANGE_REQUEST,
+    MESSAGE_BYTES_MAX,
+    STREAM_MESSAGE,
+    STREAM_PATH,
+    Open,
+    StreamMessage,
+)
+
+CONNECT_TIMEOUT_S = 4.0
+RESPONSE_TIMEOUT_S = 10.0
+
+
+class DialFailed(ConsulError):
+    """One address did not lead to a stream or a secret. `status` is the gRPC status, if a server has responded."""
+
+    def __init__(self, address: str, cause: str, status: int | None = None) -> None:
+        super().__init__(f"{address}: {one_line(cause)}")
+        self.status = status
+
+
+async def exchange_secret(core: Core, peering: Peering, address: str, secret: str) -> str:
+    """Trade the secret of a token for that of streams. Raises DialFailed."""
+    request = EXCHANGE_REQUEST.encode(ExchangeRequest(peer_id=peering.peer_id, establishment_secret=secret))
+    async with _first_reply(core, peering, address, EXCHANGE_PATH, request) as (_, reply):
+        try:
+            stream_secret = EXCHANGE_REPLY.decode(reply).stream_secret
+        except DecodeError as error:
+            raise DialFailed(address, f"the response is malformed: {error}") from None
+    if len(stream_secret) != len(peering.peer_id):  # both are UUIDs
+        raise DialFailed(address, "the response has no valid secret")
+    return stream_secret
+
+
+@asynccontextmanager
+async def open_peer_stream(
+    core: Core, peering: Peering, address: str, secret: str
+) -> AsyncIterator[tuple[DuplexCall, bytes]]:
+    """Open a stream, and give the call with the peer's first message. Raises DialFailed."""
+    first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=own_remote_info(core))
+    async with _first_reply(
+        core, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
+    ) as opened:
+        yield opened
+
+
+@asynccontextmanager
+async def _first_reply(
+    core: Core, peering: Peering, address: str, path: str, request: bytes
+) -> AsyncIterator[tuple[DuplexCall, bytes]]:
+    env, (host, port) = core.env, hostport.split(address, 0)
+    async with AsyncExitStack() as stack:
+        try:
+            async with timeout(CONNECT_TIMEOUT_S):
+                ip = (await env.resolver.resolve(host))[0]
+                streams = await open_stream(
+                    env.net, ip, int(port), tls=_context(peering), server_name=peering.peer_server_name
+                )
+            async with timeout(RESPONSE_TIMEOUT_S):
+                opening = duplex_call(streams, env.clock, core.log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
+                call = await stack.enter_async_context(opening)
+                await call.send(encode_message(request), end=path == EXCHANGE_PATH)
+                reply = await call.receive()
+        except TimeoutError:
+            raise DialFailed(address, "no response") from None
+        except GRPCError as error:
+            raise DialFailed(address, error.text, error.status) from None
+        except (ConsulError, OSError, ValueError) as error:
+            raise DialFailed(address, _cause_of(error)) from None
+        if reply is None:
+            raise DialFailed(address, "the server has closed the call without a response")
+        yield call, reply
+
+
+def _context(peering: Peering) -> ssl.SSLContext:
+    """Trust the peer's own roots and no others. Raises ValueError."""
+    roots = [der for pem in peering.peer_ca_pems or () for der in certificates(pem)]
+    if not roots:
+        raise ValueError("the peering has no CA certificate of the peer")
+    context = TLSMaterial(TLSSettings(), roots).client(check_hostname=True, any_curve=True)
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+def _cause_of(error: Exception) -> str:
+    """Return the cause without the address, which the network layer puts in front of it."""
+    text = str(error)
+    return text.partition(": ")[2] or text if isinstance(error, NetError) and text.startswith("dial ") else text

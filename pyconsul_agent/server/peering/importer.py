@@ -1,0 +1,193 @@
+"""Writes what one peer sends to the raft log, within limits. It can change only that peer's rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import islice
+
+from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.peering.identity import address_problem, own_bundle, roots_problem
+from pyconsul_agent.server.peering.instances import SIDECAR_SUFFIX, Command, Instance, commands_for, imported_form
+from pyconsul_agent.server.peering.rows import PeeringRows
+from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
+from pyconsul_agent.state.store import ServiceRow, peer_key
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.later_fields import as_presented
+from pyconsul_agent.structs.peering import Peering
+from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
+from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.version import VersionGate
+from pyconsul_agent.wire.peering import BUNDLE, NAMES, SERVICE, SERVICE_LIST, TRUST_BUNDLE
+from pyconsul_agent.wire.protobuf import BYTES, fields_of
+from pyconsul_agent.wire.subscribe import INSTANCE
+
+SERVICES_MAX = 20_000
+INSTANCES_MAX = 50_000
+BYTES_MAX = 128 * 1024 * 1024
+"""Of all instances of one peer."""
+ADDRESSES_MAX = 32
+WRITES_PER_BATCH = 64
+WRITES_PER_S, WRITES_BURST = 2_000.0, 20_000.0
+DECODED_BYTES_PER_TURN = 16 * 1024
+
+
+class Importer:
+    """Applies the resources of one stream. Methods raise StreamError for bad input, and RPCError if a write fails."""
+
+    def __init__(self, core: Core, rows: PeeringRows, peering: Peering) -> None:
+        self.listed: tuple[str, ...] | None = None
+        """The services that the peer says it exports. None until it has said so."""
+        self._core = core
+        self._rows = rows
+        self._id, self._peer = peering.id, peering.name
+        self._gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
+        self._sizes: dict[str, tuple[int, int]] | None = None
+        """Instances and bytes by service."""
+        self._budget, self._budget_at = WRITES_BURST, core.env.clock.monotonic()
+
+    async def apply(self, resources: Sequence[Resource]) -> None:
+        """Apply what `PeerStream.take_resources` has returned."""
+        first = resources[0]
+        try:
+            if first.type_url == SERVICE:
+                await self._services(resources)
+            elif first.type_url == SERVICE_LIST:
+                await self._list(NAMES.decode(first.payload).names or ())
+            elif first.type_url == BUNDLE:
+                await self._bundle(first.payload)
+            else:
+                await self._addresses(NAMES.decode(first.payload).names or ())
+        except DecodeError as error:
+            raise StreamError(f"the peer has sent a malformed resource: {error}") from None
+
+    async def delete_all(self) -> None:
+        """Delete every imported row."""
+        await self._delete(self._stored())
+        await self._delete_empty_nodes(self._stored_nodes())
+
+    async def _services(self, resources: Sequence[Resource]) -> None:
+        sizes = await self._known_sizes()
+        services: dict[str, list[Instance]] = {}
+        for resource in resources:
+            parts = [value for number, kind, value in fields_of(resource.payload) if (number, kind) == (1, BYTES)]
+            sizes.pop(resource.name.lower(), None)
+            if parts:
+                sizes[resource.name.lower()] = len(parts), len(resource.payload)
+            if len(parts) > INSTANCES_MAX:
+                break
+            services[resource.name.lower()] = await paced(self._decoded(parts, resource.name))
+        counts, lengths = zip((0, 0), *sizes.values(), strict=True)
+        if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > BYTES_MAX:
+            limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {BYTES_MAX >> 20} MiB"
+            raise StreamError(f"the peer exports more than {limits}")
+        tables = self._core.store.tables
+        old_nodes = {
+            row.node for name in services for row in tables.imported_services.lookup("name", peer_key(self._peer, name))
+        }
+        await self._write(commands_for(tables, self._peer, services))
+        await self._delete_empty_nodes(old_nodes)
+
+    def _decoded(self, parts: Sequence[bytes], service: str) -> Steps[list[Instance]]:
+        instances, since_pause = [], 0
+        for part in parts:
+            instances.append(imported_form(part, self._peer, service))
+            since_pause += len(part)
+            if since_pause > DECODED_BYTES_PER_TURN:
+                since_pause = 0
+                yield
+        return instances
+
+    async def _known_sizes(self) -> dict[str, tuple[int, int]]:
+        """Count what earlier streams have left, or a peer could exceed its limits by connecting again."""
+
+        def measure(rows: Sequence[ServiceRow]) -> Steps[dict[str, tuple[int, int]]]:
+            sizes: dict[str, tuple[int, int]] = {}
+            for number, row in enumerate(rows):
+                node = self._core.store.tables.imported_nodes.get(peer_key(self._peer, row.node))
+                count, length = sizes.get(row.service.service.lower(), (0, 0))
+                length += len(INSTANCE.encode(CheckServiceNode(node=node, service=row.service)))
+                sizes[row.service.service.lower()] = count + 1, length
+                if number % WRITES_PER_BATCH == 0:
+                    yield
+            return sizes
+
+        if self._sizes is None:
+            self._sizes = await paced(measure(self._stored()))
+        return self._sizes
+
+    async def _list(self, names: tuple[str, ...]) -> None:
+        if len(names) > SERVICES_MAX or any(len(name) > TEXT_CHARACTERS_MAX for name in names):
+            raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or one with too long a name")
+        kept = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
+        await self._delete([row for row in self._stored() if row.service.service.lower() not in kept])
+        # All nodes, because a leader can fail between deleting a node's last service and the node.
+        await self._delete_empty_nodes(self._stored_nodes())
+        if self._sizes is not None:
+            self._sizes = {name: size for name, size in self._sizes.items() if name in kept}
+        self.listed = names
+
+    async def _bundle(self, payload: bytes) -> None:
+        bundle = replace(TRUST_BUNDLE.decode(payload), peer_name=self._peer, partition="")
+        if problem := roots_problem(bundle.root_pems or ()):
+            raise StreamError(f"the peer has sent an invalid trust bundle: {problem}")
+        own = own_bundle(self._core.store)
+        if own is not None and own.trust_domain == bundle.trust_domain.lower():
+            raise StreamError("the peer claims the trust domain of this cluster")
+        if len(bundle.trust_domain) + len(bundle.exported_partition) > TEXT_CHARACTERS_MAX:
+            raise StreamError("the peer has sent a trust bundle with too long a name")
+        peering = self._rows.with_id(self._id)
+        roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
+        if peering is not None and (bundle != self._rows.bundle(self._peer) or roots != peering.peer_ca_pems):
+            await self._pay(WRITES_PER_BATCH)
+            await self._rows.put_bundle(bundle)
+
+    async def _addresses(self, addresses: tuple[str, ...]) -> None:
+        if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):
+            raise StreamError(f"the peer has sent an invalid address of a server, or more than {ADDRESSES_MAX}")
+        await self._pay(WRITES_PER_BATCH)
+        peering = self._rows.with_id(self._id)
+        if peering is not None and addresses and set(addresses) != set(peering.peer_server_addresses or ()):
+            await self._rows.put(replace(peering, peer_server_addresses=addresses))
+
+    def _stored(self) -> list[ServiceRow]:
+        return self._core.store.tables.imported_services.scan(peer_key(self._peer, ""))
+
+    def _stored_nodes(self) -> list[str]:
+        return [node.node for node in self._core.store.tables.imported_nodes.scan(peer_key(self._peer, ""))]
+
+    async def _delete(self, rows: Iterable[ServiceRow]) -> None:
+        await self._write(
+            DeregisterRequest(node=row.node, service_id=row.service.id, peer_name=self._peer) for row in rows
+        )
+
+    async def _delete_empty_nodes(self, names: Iterable[str]) -> None:
+        services = self._core.store.tables.imported_services
+        empty = [name for name in sorted(names) if not services.has_prefix(peer_key(self._peer, name, ""))]
+        await self._write(DeregisterRequest(node=name, peer_name=self._peer) for name in empty)
+
+    async def _write(self, commands: Iterable[Command]) -> None:
+        """Propose commands in their order, a batch at a time, so that local writes never queue behind many."""
+        remaining = iter(commands)
+        while batch := list(islice(remaining, WRITES_PER_BATCH)):
+            await self._pay(len(batch))
+            await all_of([self._propose(command) for command in batch])
+
+    async def _propose(self, command: Command) -> None:
+        if isinstance(command, RegisterRequest):
+            await propose(self._core.raft, CommandType.REGISTER, as_presented(command, self._gate))
+        else:
+            await propose(self._core.raft, CommandType.DEREGISTER, command)
+
+    async def _pay(self, writes: int) -> None:
+        now = self._core.env.clock.monotonic()
+        self._budget = min(WRITES_BURST, self._budget + (now - self._budget_at) * WRITES_PER_S) - writes
+        self._budget_at = now
+        if self._budget < 0:
+            await sleep(-self._budget / WRITES_PER_S)

@@ -1,0 +1,165 @@
+"""The form in which instances travel between peers, and the commands that store them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.endpoints.shared import node_id_problem
+from pyconsul_agent.server.peering.stream import StreamError
+from pyconsul_agent.state.registration import stored_form
+from pyconsul_agent.state.store import Tables, peer_key
+from pyconsul_agent.structs.base import converted, equal_but_for_indexes
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService, ServiceConnect
+from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
+from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
+from pyconsul_agent.structs.service_rules import META_RESERVED_PREFIX, meta_problem
+from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG
+from pyconsul_agent.wire.go.gotypes import quote
+from pyconsul_agent.wire.subscribe import INSTANCE
+
+SIDECAR_SUFFIX = "-sidecar-proxy"
+"""Consul exports a service of the mesh a second time, under a name with this suffix."""
+INSTANCE_BYTES_MAX = 64 * 1024
+
+Command = RegisterRequest | DeregisterRequest
+Instance = tuple[Node, NodeService, HealthCheck | None]
+
+
+def is_exportable(service: NodeService) -> bool:
+    """Return whether an instance may be exported. Proxies, gateways and the servers themselves never are."""
+    return not service.kind and service.service != "consul" and not service.service.endswith(SIDECAR_SUFFIX)
+
+
+def exported_form(row: CheckServiceNode) -> CheckServiceNode:
+    """Return an instance as a peer gets it: with one check that has no output, and without its part in the mesh."""
+    assert row.node is not None and row.service is not None
+    service = replace(
+        _without_virtual_ip(row.service),
+        connect=ServiceConnect(),
+        proxy=ConnectProxyConfig(),
+        create_index=0,
+        modify_index=0,
+    )
+    check = _overall_check(row.node, service, row.checks)
+    node = replace(row.node, create_index=0, modify_index=0)
+    return CheckServiceNode(node=node, service=service, checks=None if check is None else (check,))
+
+
+def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
+    """Decode an instance that a peer has sent, into rows that can only be that peer's. Raises StreamError."""
+    about = f"an instance of {quote(service_name)}"
+    if len(data) > INSTANCE_BYTES_MAX:
+        raise StreamError(f"the peer has sent {about} with more than {INSTANCE_BYTES_MAX} bytes")
+    try:
+        row = INSTANCE.decode(data)
+    except DecodeError as error:
+        raise StreamError(f"the peer has sent {about} that is malformed: {error}") from None
+    node, service = row.node or Node(), row.service or NodeService()
+    names = (node.node, service.id, service.service)
+    if not all(names) or "\0" in "".join(names) or service.service.lower() != service_name.lower():
+        raise StreamError(f"the peer has sent {about} without a valid node, ID or name")
+    if service.kind not in ("", CONNECT_PROXY):
+        raise StreamError(f"the peer has sent {about} that is a gateway")
+    if problem := meta_problem(service.meta, allow_reserved=True):
+        raise StreamError(f"the peer has sent {about} with invalid metadata: {problem[:200]}")
+    # Consul's servers cannot apply a node ID that is no UUID, or a reserved key in an instance's metadata.
+    node_id = "" if node_id_problem(node.id) else node.id.lower()
+    meta = {key: value for key, value in (service.meta or {}).items() if not key.startswith(META_RESERVED_PREFIX)}
+    node = replace(node, id=node_id, peer_name=peer, create_index=0, modify_index=0)
+    service = stored_form(replace(_without_virtual_ip(service), meta=meta or None, peer_name=peer))
+    return node, replace(service, create_index=0, modify_index=0), _overall_check(node, service, row.checks)
+
+
+def commands_for(tables: Tables, peer: str, services: Mapping[str, Sequence[Instance]]) -> Iterator[Command]:
+    """Yield the commands that make these the only instances of their services. Empty nodes are left to the caller.
+
+    Registrations come first, so a watcher never sees a service without instances while they are replaced.
+    """
+    instances = [instance for rows in services.values() for instance in rows]
+    nodes = _with_unique_ids(node for node, _, _ in instances)
+    yield from _release_ids(tables, peer, nodes.values())
+    kept = set()
+    for node, service, check in instances:
+        kept.add(peer_key(peer, node.node, service.id))
+        yield from _store(tables, nodes[node.node.lower()], service, check)
+    for name in services:
+        for row in tables.imported_services.lookup("name", peer_key(peer, name)):
+            if peer_key(peer, row.node, row.service.id) not in kept:
+                yield DeregisterRequest(node=row.node, service_id=row.service.id, peer_name=peer)
+
+
+def _with_unique_ids(nodes: Iterable[Node]) -> dict[str, Node]:
+    """Return the newest version of each node by name. Of several with one ID, only the newest keeps it."""
+    by_name: dict[str, Node] = {}
+    owners: dict[str, str] = {}
+    for node in nodes:
+        by_name[node.node.lower()] = node
+        owners[node.id] = node.node.lower()
+    return {name: node if owners[node.id] == name else replace(node, id="") for name, node in by_name.items()}
+
+
+def _release_ids(tables: Tables, peer: str, nodes: Iterable[Node]) -> Iterator[RegisterRequest]:
+    """Take each ID away from a stored node of another name.
+
+    Registering a known ID under a new name deletes the old node with all its services. But the peer sends its services
+    one by one. If the update of one still has the old name after that of another had the new one, the second rename
+    would delete an instance that the peer never sends again. So no rename reaches the state machine.
+    """
+    for node in nodes:
+        holder = tables.imported_nodes.first("id", peer_key(peer, node.id)) if node.id else None
+        if holder is not None and holder.node.lower() != node.node.lower():
+            yield _registration(replace(holder, id=""))
+
+
+def _store(tables: Tables, node: Node, service: NodeService, check: HealthCheck | None) -> Iterator[Command]:
+    peer = node.peer_name
+    key = peer_key(peer, node.node, service.id)
+    old_node, old_row = tables.imported_nodes.get(peer_key(peer, node.node)), tables.imported_services.get(key)
+    old_checks = {each.check_id: each for each in tables.imported_checks.lookup("node_service", key)}
+    if check is not None:
+        check = replace(check, node=node.node)
+    old_check = None if check is None else old_checks.pop(check.check_id, None)
+    is_unchanged = (
+        old_node is not None
+        and old_row is not None
+        and equal_but_for_indexes(old_node, node)
+        and equal_but_for_indexes(_without_virtual_ip(old_row.service), service)
+        and (check is None or (old_check is not None and old_check.status == check.status))
+    )
+    if not is_unchanged:  # in one command, so that the instance never appears without its check
+        yield replace(_registration(node), service=service, checks=None if check is None else (check,))
+    for check_id in old_checks:
+        yield DeregisterRequest(node=node.node, check_id=check_id, peer_name=peer)
+
+
+def _registration(node: Node) -> RegisterRequest:
+    return converted(node, RegisterRequest, node_meta=node.meta, create_index=0, modify_index=0)
+
+
+def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthCheck] | None) -> HealthCheck | None:
+    """Return one check with the worst status.
+
+    compat: Consul sends the status `maintenance`, which its own DNS takes for healthy. Here it is `critical`.
+    """
+    if not checks:
+        return None
+    statuses = {check.status for check in checks}
+    status = "critical" if statuses - {"passing", "warning"} else "warning" if "warning" in statuses else "passing"
+    return HealthCheck(
+        node=node.node,
+        check_id=f"{service.id}:overall-check",
+        name="overall-check",
+        status=status,
+        service_id=service.id,
+        service_name=service.service,
+        peer_name=service.peer_name,
+    )
+
+
+def _without_virtual_ip(service: NodeService) -> NodeService:
+    """Each cluster assigns its own."""
+    tagged = {tag: each for tag, each in (service.tagged_addresses or {}).items() if tag != VIRTUAL_TAG}
+    return replace(service, tagged_addresses=tagged or None)

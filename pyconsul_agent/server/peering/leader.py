@@ -1,0 +1,232 @@
+"""The leader's duty: keep a stream to each peer, tell peers of deletions, and remove what ended peerings imported."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering.dialer import DialFailed, open_peer_stream
+from pyconsul_agent.server.peering.importer import Importer
+from pyconsul_agent.server.peering.rows import EXPIRIES, FAREWELLS, SIGNING_KEY, Farewell, PeeringRows
+from pyconsul_agent.server.peering.session import Receive, Send, Session
+from pyconsul_agent.server.peering.status import Link
+from pyconsul_agent.server.peering.stream import StreamError
+from pyconsul_agent.state.peer_catalog import has_imports
+from pyconsul_agent.structs.peering import Peering, PeeringState
+from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
+from pyconsul_agent.wire.peering import STREAM_MESSAGE, Signal, StreamMessage
+
+RETRY_S, RETRY_S_MAX = 0.25, 4.0
+STABLE_S = 10.0
+"""A stream that has lasted this long resets the pause between attempts."""
+FAREWELL_WAIT_S = 2.0
+FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX = 2.0, 30.0
+TIDY_INTERVAL_S = 60.0
+TERMINATED = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signal())))
+
+
+class Streams:
+    """Exists for one term of this server as the leader. `changed` announces changes of the stored peerings."""
+
+    def __init__(self, core: Core, rows: PeeringRows, changed: Notifier) -> None:
+        self._core = core
+        self._rows = rows
+        self._changed = changed
+        self._log = core.log.named("peering")
+        self._owner = TaskOwner(self._log)
+        self._tasks: dict[tuple[str, ...], asyncio.Task[None]] = {}
+        self._links: dict[str, Link] = {}
+        self._sessions: dict[str, Session] = {}
+        self._is_over = False
+
+    def link(self, peering: Peering) -> Link:
+        """Return the state of the connection to a peer."""
+        if peering.id not in self._links:
+            self._links[peering.id] = Link(peering.name, self._core.env.clock, self._log)
+        return self._links[peering.id]
+
+    async def run(self) -> None:
+        """Follow the stored peerings until cancelled. Raises RPCError."""
+        try:
+            while True:
+                seen = self._changed.version
+                self._start_and_stop()
+                await self._tidy()
+                with suppress(TimeoutError):
+                    async with timeout(TIDY_INTERVAL_S):
+                        await self._changed.after(seen)
+        finally:
+            self._is_over = True
+            for session in self._sessions.values():
+                session.stop()
+            await self._owner.close()
+
+    async def serve(self, peering: Peering, receive: Receive, send: Send) -> None:
+        """Run an authenticated stream. Return when the peering has ended. Raises ConsulError.
+
+        It replaces an earlier stream of that peering, whose dialer has died or lost the lead without closing it.
+        """
+        while (earlier := self._sessions.get(peering.id)) is not None:
+            earlier.stop()
+            await earlier.closed.wait()
+            await sleep(0)
+        # While this waited, the term or the peering may have ended. Nobody would stop a session that starts after that.
+        current = self._rows.with_id(peering.id)
+        if self._is_over or current is None or current.has_ended:
+            raise StreamError("this end has closed the stream")
+        link = self.link(current)
+        session = self._sessions[peering.id] = Session(self._core, self._rows, current, link, receive, send)
+        try:
+            await session.run()
+        except ConsulError as error:
+            if not self._is_over and not session.has_said_farewell:
+                link.failed(error.text if isinstance(error, GRPCError) else str(error))
+            raise
+        finally:
+            del self._sessions[peering.id]
+            if link.is_up and not self._is_over and not _has_ended(self._rows.with_id(peering.id)):
+                link.failed("the connection was closed")  # a call whose connection breaks is cancelled
+            link.is_up = False
+
+    def _start_and_stop(self) -> None:
+        """Keep one task for each piece of work. Its key holds all that would make it a different piece."""
+        wanted: dict[tuple[str, ...], Callable[[], Coroutine[Any, Any, None]]] = {}
+        peerings = {peering.id: peering for peering in self._rows.all()}
+        for peering in peerings.values():
+            if peering.has_ended:
+                wanted["end", peering.id] = partial(self._end, peering.id)
+            elif peering.dial_addresses:
+                secret = self._rows.secrets(peering.id).active
+                wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
+            else:
+                self.link(peering)
+        for farewell in self._rows.farewells():
+            if farewell.peering.dial_addresses and farewell.peering.id not in peerings:
+                wanted["farewell", farewell.peering.id] = partial(self._say_farewell, farewell)
+        for key, task in list(self._tasks.items()):
+            # The stream of an ended peering is left to `_end`, which first sends the termination on it.
+            if task.done() or (key not in wanted and ("end", key[1]) not in wanted):
+                self._tasks.pop(key).cancel()
+        for key in sorted(wanted.keys() - self._tasks.keys()):
+            self._tasks[key] = self._owner.start_task(wanted[key](), f"peering {key[0]}")
+        self._links = {key: link for key, link in self._links.items() if key in peerings}
+
+    async def _tidy(self) -> None:
+        rows, now_s = self._rows, self._core.agreed_time.certain_s()
+        for farewell in rows.farewells():
+            if farewell.until_s < now_s:
+                await rows.delete_metadata(FAREWELLS + farewell.peering.id)
+        if rows.all() and not rows.metadata(SIGNING_KEY):  # a leader of Consul has made the peerings
+            await rows.put_metadata(SIGNING_KEY, self._core.env.uuid())
+
+    async def _keep_connected(self, peering_id: str, secret: str) -> None:
+        clock, failures = self._core.env.clock, 0
+        while (peering := self._rows.with_id(peering_id)) is not None and not peering.has_ended:
+            began = clock.monotonic()
+            await self._connect_once(peering, secret)
+            failures = 0 if clock.monotonic() - began > STABLE_S else failures + 1
+            await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
+
+    async def _connect_once(self, peering: Peering, secret: str) -> None:
+        """Try each address until one gives a stream, and run that."""
+        failures = []
+        for address in peering.dial_addresses:
+            try:
+                async with open_peer_stream(self._core, peering, address, secret) as (call, first):
+                    with suppress(ConsulError):  # `serve` has recorded it
+                        await self.serve(peering, _starting_with(first, call.receive), call.send)
+                return
+            except DialFailed as error:
+                failures.append(error)
+        # A follower's refusal says least, and a response says more than a failed connection.
+        failures.sort(key=lambda error: (error.status == Status.FAILED_PRECONDITION, error.status is None))
+        self.link(peering).failed(str(failures[0]))
+
+    async def _end(self, peering_id: str) -> None:
+        """Close an ended peering's stream, and delete its imports. Delete the peering too if that was asked for."""
+        failures = 0
+        while (peering := self._rows.with_id(peering_id)) is not None:
+            seen = self._changed.version
+            try:
+                await self._close_stream(peering)
+                await self._delete_rows(peering)
+            except ConsulError as error:
+                self._log.warn("failed to remove what a peering has imported", peer=peering.name, error=str(error))
+                await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
+                failures += 1
+            else:
+                await self._changed.after(seen)
+
+    async def _close_stream(self, peering: Peering) -> None:
+        session = self._sessions.get(peering.id)
+        if session is None:
+            return
+        session.terminate()
+        with suppress(TimeoutError):
+            async with timeout(FAREWELL_WAIT_S):
+                await session.closed.wait()
+        session.stop()
+        await session.closed.wait()
+        if session.has_said_farewell:
+            await self._rows.delete_metadata(FAREWELLS + peering.id)
+
+    async def _delete_rows(self, peering: Peering) -> None:
+        await self._core.raft.barrier()  # a cancelled session's proposals may still be on their way
+        if has_imports(self._core.store.tables, peering.name):
+            await Importer(self._core, self._rows, peering).delete_all()
+        if self._rows.bundle(peering.name) is not None:
+            await self._rows.delete_bundle(peering.name)
+        if peering.state == PeeringState.DELETING:
+            await self._rows.delete_metadata(EXPIRIES + peering.id)
+            await self._rows.delete(peering.name)
+
+    async def _say_farewell(self, farewell: Farewell) -> None:
+        """As the dialer, tell the peer of a deletion that happened without a stream."""
+        peering, failures = farewell.peering, 0
+        while not await self._has_told(farewell):
+            await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
+            failures += 1
+        await self._rows.delete_metadata(FAREWELLS + peering.id)
+
+    async def _has_told(self, farewell: Farewell) -> bool:
+        for address in farewell.peering.dial_addresses:
+            try:
+                async with open_peer_stream(self._core, farewell.peering, address, farewell.secret) as (call, _):
+                    await call.send(TERMINATED)
+                    await until_closed(call.receive)
+                return True
+            except DialFailed as error:
+                if error.status in (Status.INVALID_ARGUMENT, Status.ABORTED, Status.PERMISSION_DENIED):
+                    return True  # the peer no longer has this peering
+            except (ConsulError, TimeoutError) as error:
+                self._log.debug("a peer has not confirmed a deletion", peer=farewell.peering.name, error=str(error))
+        return False
+
+
+async def until_closed(receive: Receive) -> None:
+    """Wait until the peer closes a stream on which it was sent the termination. Raises ConsulError and TimeoutError."""
+    async with timeout(FAREWELL_WAIT_S):
+        while await receive() is not None:
+            await sleep(0)
+
+
+def _has_ended(peering: Peering | None) -> bool:
+    return peering is None or peering.has_ended
+
+
+def _starting_with(first: bytes, receive: Receive) -> Callable[[], Awaitable[bytes | None]]:
+    waiting = [first]
+
+    async def next_message() -> bytes | None:
+        return waiting.pop() if waiting else await receive()
+
+    return next_message

@@ -1,0 +1,92 @@
+"""The port at which a server accepts peers, and the certificate that it shows there."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.env.pem import certificates
+from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.record import Record
+from pyconsul_agent.runtime.rpc.grpc_port import GRPCPort
+from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering.identity import own_bundle, server_name
+from pyconsul_agent.state import connect_ca
+from pyconsul_agent.structs.connect_ca import IssuedCert
+from pyconsul_agent.wire.spiffe import SERVER, Identity
+
+
+class _Leaf(Record):
+    name: str
+    root_id: str
+    context: ssl.SSLContext
+    renew_at_s: float
+
+
+class PeeringPort:
+    """`sign` has a certificate request signed by Connect's CA. `server` offers only the methods for peers."""
+
+    def __init__(self, core: Core, sign: Callable[[str], Awaitable[IssuedCert]], server: GRPCServer) -> None:
+        self.problem = ""
+        """Why peers cannot connect to this server although they should."""
+        self._core = core
+        self._sign = sign
+        self._server = server
+        self._log = core.log.named("peering")
+        self._leaf: _Leaf | None = None
+        self._port = GRPCPort(core.env.net, core.env.clock, self._log, lambda: server)
+
+    async def keep(self, *, is_needed: bool) -> None:
+        """Open the port and renew the certificate, or close the port. A failure is stored in `problem`."""
+        if not is_needed:
+            await self.close()
+            return
+        config, problem = self._core.config, ""
+        try:
+            await self._renew()
+            if config.peering_host and not self._port.addresses:
+                await self._port.listen(config.peering_host, config.peering_port, self._context, mode=0, owner=(-1, -1))
+                self._log.info("accepting cluster peers", address=endpoint(config.peering_host, config.peering_port))
+        except (ConsulError, OSError, ValueError) as error:
+            problem = str(error)
+        if problem and problem != self.problem:
+            self._log.warn("cannot accept cluster peers", error=problem)
+        self.problem = problem
+
+    async def close(self) -> None:
+        """Stop accepting peers."""
+        self._leaf, self.problem = None, ""
+        await self._port.stop()
+
+    def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
+        """Take a connection of the agent's own gRPC port, if its TLS hello asks for the name that peers use."""
+        leaf = self._leaf
+        return (leaf.context, self._server) if leaf is not None and leaf.name.encode() in hello else None
+
+    def _context(self) -> ssl.SSLContext | None:
+        return None if self._leaf is None else self._leaf.context
+
+    async def _renew(self) -> None:
+        """A new root alone is no reason: a dialer that is away has not learned it yet, and still trusts the old one."""
+        core, leaf = self._core, self._leaf
+        bundle, root = own_bundle(core.store), connect_ca.active_root(core.store)
+        if bundle is None or root is None:
+            raise ValueError("Connect's CA has no root")
+        name = server_name(core.config.datacenter, bundle.trust_domain)
+        has_root = leaf is not None and any(each.id == leaf.root_id for each in core.store.tables.ca_roots.scan())
+        if leaf is not None and has_root and leaf.name == name and core.agreed_time.estimate_s() < leaf.renew_at_s:
+            return
+        key = issuing.make_key()
+        uri = Identity(bundle.trust_domain, core.config.datacenter, "", role=SERVER).uri
+        issued = await self._sign(issuing.signing_request(key, uri, issuing.host_names([name])))
+        material = TLSMaterial(TLSSettings(), [], certificates(issued.cert_pem), issuing.key_pem(key))
+        context = material.server(verify=False, alpn=("h2",))
+        if context is None:
+            raise ValueError("the CA has returned no certificate")
+        self._leaf = _Leaf(
+            name, root.id, context, (issued.valid_after.unix_seconds + issued.valid_before.unix_seconds) / 2
+        )

@@ -1,0 +1,186 @@
+"""Connects the parts of peering on one server, and reports the state of each peering."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+
+from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import PermissionDenied, RPCError, UnknownMethod
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+from pyconsul_agent.server.ca.csr import read_request
+from pyconsul_agent.server.connect_switch import ConnectSwitch
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering import identity
+from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
+from pyconsul_agent.server.peering.leader import Streams
+from pyconsul_agent.server.peering.port import PeeringPort
+from pyconsul_agent.server.peering.rows import SIGNING_KEY, PeeringRows, is_same_secret
+from pyconsul_agent.server.peering.tokens import Tokens
+from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.state.system import SERVER_TOKEN
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.connect_ca import CASignRequest, IssuedCert
+from pyconsul_agent.structs.peering import Peering, PeeringRequest, PeeringSignRequest, PeeringState, StreamStatus
+from pyconsul_agent.wire.peering import EXCHANGE_PATH, MESSAGE_BYTES_MAX, STREAM_PATH
+from pyconsul_agent.wire.spiffe import SERVER
+
+CALLS_MAX = 512
+PORT_INTERVAL_S, PORT_RETRY_S = 30.0, 2.0
+FIRST_EXCHANGE_S = 5.0
+
+
+class PeeringService:
+    """`remote` calls the leader, be it ours or Consul's. `changed` announces changes of the stored peerings."""
+
+    def __init__(
+        self,
+        core: Core,
+        remote: Remote,
+        connect: ConnectSwitch,
+        ensure_ca: Callable[[], Awaitable[None]],
+        changed: Notifier,
+    ) -> None:
+        self._core = core
+        self._remote = remote
+        self._connect = connect
+        self._changed = changed
+        self._streams: Streams | None = None
+        self._keeping_port = asyncio.Lock()
+        self.rows = PeeringRows(core.store, core.raft)
+        self.tokens = Tokens(core, self.rows, ensure_ca)
+        server = GRPCServer(
+            core.env.clock,
+            core.log.named("peering"),
+            {},
+            duplex={STREAM_PATH: Acceptor(self.rows, lambda: self._streams).serve},
+            unary={EXCHANGE_PATH: partial(exchange_secret, partial(remote, methods.PEERING_EXCHANGE))},
+            calls_max=CALLS_MAX,
+            duplex_bytes_max=MESSAGE_BYTES_MAX,
+        )
+        self.port = PeeringPort(core, self._sign_own, server)
+
+    async def lead(self) -> None:
+        """Run the streams, until cancelled."""
+        streams = self._streams = Streams(self._core, self.rows, self._changed)
+        self._changed.notify()
+        try:
+            await streams.run()
+        finally:
+            if self._streams is streams:
+                self._streams = None
+
+    async def keep_port(self) -> None:
+        """Keep the port open while a peer may connect, until cancelled."""
+        try:
+            while True:
+                seen = self._changed.version
+                await self._update_port()
+                with suppress(TimeoutError):
+                    async with timeout(PORT_RETRY_S if self.port.problem else PORT_INTERVAL_S):
+                        await self._changed.after(seen)
+        finally:
+            await self.port.close()
+
+    async def _update_port(self) -> None:
+        async with self._keeping_port:
+            if self._core.raft.has_caught_up:  # a server that replays its log would follow every past peering
+                await self.port.keep(is_needed=self._expects_peers())
+            elif self._expects_peers():
+                self.port.problem = "it has not caught up with the leader"
+
+    def _expects_peers(self) -> bool:
+        for peering in self.rows.all():
+            secrets = self.rows.secrets(peering.id)
+            has_token = bool(secrets.establishment) and not self.tokens.has_token_expired(peering.id)
+            if not (peering.dial_addresses or peering.has_ended) and (has_token or secrets.active or secrets.pending):
+                return True
+        return any(not farewell.peering.dial_addresses for farewell in self.rows.farewells())
+
+    async def generate_token(self, request: PeeringRequest) -> str:
+        """Return a token that works at once at this server. Raises RPCError."""
+        token = await self.tokens.generate(request)
+        await self._update_port()
+        if self.port.problem:
+            name = self._core.config.node_name
+            raise RPCError(f"the leader {name} cannot accept peers: {self.port.problem}. Fix that, and try again")
+        return token
+
+    async def establish(self, request: PeeringRequest) -> None:
+        """Establish a peering, and wait a moment for the peer's list of services. Raises RPCError."""
+        peering = await self.tokens.establish(request)
+        deadline = asyncio.get_running_loop().time() + FIRST_EXCHANGE_S
+        await self._changed.until(lambda: self._streams, deadline)
+        if self._streams is not None:
+            link = self._streams.link(peering)
+            await link.changed.until(lambda: link.is_up and link.imported is not None, deadline)
+
+    async def sign(self, request: PeeringSignRequest) -> IssuedCert:
+        """As the leader, sign the certificate that a server shows to peers, and no other. Raises RPCError."""
+        core, ca, bundle = self._core, self._connect.ca(), identity.own_bundle(self._core.store)
+        if not is_same_secret(self.rows.metadata(SIGNING_KEY), request.key):
+            raise PermissionDenied
+        if ca is None or bundle is None:
+            raise RPCError("Connect is not enabled")
+        try:
+            asked = read_request(request.csr, core.tls.server_name)
+        except ValueError as error:
+            raise RPCError(str(error)) from None
+        name = identity.server_name(core.config.datacenter, bundle.trust_domain)
+        if asked.identity.role != SERVER or [host.value for host in asked.hosts] != [name]:
+            raise RPCError(f"the certificate must be for {name} alone")
+        return await ca.signing.leaf(request.csr, UNRESTRICTED)
+
+    async def _sign_own(self, csr: str) -> IssuedCert:
+        try:
+            request = PeeringSignRequest(csr=csr, key=self.rows.metadata(SIGNING_KEY))
+            return await self._remote(methods.PEERING_SIGN, request)
+        except UnknownMethod:  # the leader is Consul, which stores a token for this purpose
+            return await self._remote(
+                methods.CONNECT_CA_SIGN, CASignRequest(csr=csr, token=self.rows.metadata(SERVER_TOKEN))
+            )
+
+    # --- state ----------------------------------------------------------------------------------------------------
+
+    def peerings(self) -> list[Peering]:
+        """Return the peerings. Only the leader knows whether they are active."""
+        return [self._with_state(peering) for peering in self.rows.all()]
+
+    def _with_state(self, peering: Peering) -> Peering:
+        if peering.state == PeeringState.TERMINATED:
+            return replace(peering, stream_status=StreamStatus(cause="the peer has deleted the peering"))
+        if peering.has_ended:
+            return replace(peering, stream_status=StreamStatus())
+        if self._streams is None:
+            return replace(peering, stream_status=StreamStatus(cause="only the leader knows the state"))
+        link, secrets = self._streams.link(peering), self.rows.secrets(peering.id)
+        if link.is_up:
+            state, cause = PeeringState.ACTIVE, link.problem
+        elif peering.dial_addresses and not link.cause:
+            state, cause = PeeringState.ESTABLISHING, "connecting"
+        elif secrets.active:
+            state, cause = PeeringState.FAILING, link.cause or "the peer has not connected to this leader"
+        elif secrets.pending and not secrets.establishment:
+            state, cause = PeeringState.PENDING, "the token was used, but the peer has not connected"
+        elif self.tokens.has_token_expired(peering.id):
+            state, cause = PeeringState.PENDING, "the token has expired unused"
+        else:
+            state, cause = PeeringState.PENDING, "the token has not been used"
+        return replace(peering, state=state, stream_status=link.status(cause))
+
+    def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+        """Yield the leader's gauges of each peering that has been established and has not ended."""
+        streams = self._streams
+        for peering in self.peerings():
+            if streams is None or peering.has_ended or peering.state == PeeringState.PENDING:
+                continue
+            link, labels = streams.link(peering), {"peer_name": peering.name, "peer_id": peering.id}
+            yield "peering.healthy", float(link.is_up and not link.problem), labels
+            yield "peering.exported_services", len(link.exported), labels
+            yield "peering.imported_services", len(link.imported or ()), labels
+            yield "peering.silent_seconds", link.silent_s(), labels

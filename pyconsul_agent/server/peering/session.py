@@ -1,0 +1,137 @@
+"""Drives one open stream: four tasks that read, apply, send and keep time, and never wait for each other's peer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering.exporter import Exporter
+from pyconsul_agent.server.peering.importer import Importer
+from pyconsul_agent.server.peering.rows import PeeringRows
+from pyconsul_agent.server.peering.status import Link
+from pyconsul_agent.server.peering.stream import PeerStream, StreamError
+from pyconsul_agent.structs.peering import Peering
+from pyconsul_agent.wire.grpc import encode_message
+from pyconsul_agent.wire.peering import ADDRESSES
+
+Receive = Callable[[], Awaitable[bytes | None]]
+Send = Callable[[bytes], Awaitable[None]]
+
+SERVICES_PER_BATCH = 32
+MESSAGES_PER_TURN = 64
+
+
+class Session:
+    """One stream of a peering, after its `Open`."""
+
+    def __init__(
+        self, core: Core, rows: PeeringRows, peering: Peering, link: Link, receive: Receive, send: Send
+    ) -> None:
+        self._clock = core.env.clock
+        self._rows = rows
+        self._peering = peering
+        self._link = link
+        self._receive = receive
+        self._send = send
+        self._stream = PeerStream(peering.peer_id, self._clock.monotonic())
+        self._has_work = asyncio.Event()
+        self._inbox = Notifier()
+        self._stop = asyncio.Event()
+        self._importer = Importer(core, rows, peering)
+        self._exporter = Exporter(core, peering.name, self._stream, self._has_work.set)
+        self.closed = asyncio.Event()
+        """Set when the session has ended, and proposes nothing more."""
+        self.has_said_farewell = False
+        """Whether the peer has closed the stream after `terminate`, which shows that it has read that message."""
+        self._is_terminating = False
+
+    async def run(self) -> None:
+        """Return when either end has deleted the peering. Raises ConsulError when the stream fails or is stopped."""
+        try:
+            await together(self._read(), self._apply(), self._write(), self._keep_time(), self._until_stopped())
+            if self._stream.is_terminated and not self._is_terminating:
+                await self._rows.terminate(self._peering.id)
+        finally:
+            self._exporter.close()
+            self.closed.set()
+
+    def stop(self) -> None:
+        """End the stream without ending the peering."""
+        self._stop.set()
+
+    def terminate(self) -> None:
+        """Tell the peer that the peering was deleted here."""
+        self._is_terminating = True
+        self._stream.terminate()
+        self._has_work.set()
+
+    async def _until_stopped(self) -> None:
+        await self._stop.wait()
+        raise StreamError("this end has closed the stream")
+
+    async def _read(self) -> None:
+        stream, count = self._stream, 0
+        while not stream.is_terminated:
+            await self._inbox.until(lambda: not stream.is_full)
+            data = await self._receive()
+            if data is None:
+                self.has_said_farewell = self._is_terminating
+                raise StreamError("the peer has closed the stream")
+            message = stream.receive(data, self._clock.monotonic())
+            self._link.received(is_heartbeat=message.heartbeat is not None, is_response=message.response is not None)
+            self._link.problem = self._exporter.problem()
+            self._inbox.notify()
+            self._has_work.set()
+            count += 1
+            if count % MESSAGES_PER_TURN == 0:
+                await sleep(0)
+        self.has_said_farewell = True
+
+    async def _apply(self) -> None:
+        while True:
+            seen = self._inbox.version
+            resources = self._stream.take_resources(SERVICES_PER_BATCH)
+            if not resources:
+                await self._inbox.after(seen)
+                continue
+            self._inbox.notify()
+            if not self._is_terminating:
+                await self._importer.apply(resources)
+            for resource in resources:
+                self._stream.acknowledge(resource)
+            self._link.applied(self._importer.listed)
+            self._has_work.set()
+            await sleep(0)
+
+    async def _write(self) -> None:
+        stream = self._stream
+        while True:
+            self._has_work.clear()
+            count = 0
+            while count < SERVICES_PER_BATCH and (key := stream.next_changed()) is not None:
+                await self._exporter.publish(key)
+                await self._flush()
+                count += 1
+            await self._flush()
+            self._link.exported = self._exporter.names
+            self._link.problem = self._exporter.problem()
+            if count == SERVICES_PER_BATCH:
+                await sleep(0)
+            else:
+                await self._has_work.wait()
+
+    async def _flush(self) -> None:
+        if messages := self._stream.take_outgoing():
+            await self._send(b"".join(map(encode_message, messages)))
+            self._link.sent()
+
+    async def _keep_time(self) -> None:
+        while True:
+            if self._stream.tick(self._clock.monotonic()):
+                self._stream.mark((ADDRESSES, ""))  # they come from gossip, which the store does not announce
+                self._has_work.set()
+            await sleep(max(self._stream.next_deadline() - self._clock.monotonic(), 0.001))

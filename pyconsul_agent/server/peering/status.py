@@ -1,0 +1,89 @@
+"""What the leader knows about each peering's stream. It is kept in memory, so a new leader starts without it."""
+
+from __future__ import annotations
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.structs.base import GoTime, instant
+from pyconsul_agent.structs.peering import StreamStatus
+
+CAUSE_CHARACTERS_MAX = 500
+
+
+class Link:
+    """The state of the connection to one peer. It is up from a stream's first message until that stream ends."""
+
+    def __init__(self, name: str, clock: Clock, log: Log) -> None:
+        self.changed = Notifier()
+        self.is_up = False
+        self.cause = ""
+        """Why the last stream or attempt failed. Empty before the first one."""
+        self.problem = ""
+        """What fails although the stream is up."""
+        self.imported: tuple[str, ...] | None = None
+        self.exported: tuple[str, ...] = ()
+        self._name = name
+        self._clock = clock
+        self._log = log
+        self._since = self._now()
+        self._heard_at = clock.monotonic()
+        self._last_heartbeat: GoTime | None = None
+        self._last_receive: GoTime | None = None
+        self._last_send: GoTime | None = None
+
+    def received(self, *, is_heartbeat: bool, is_response: bool) -> None:
+        """Note a message of the peer."""
+        self._heard_at = self._clock.monotonic()
+        if is_heartbeat:
+            self._last_heartbeat = self._now()
+        if is_response:
+            self._last_receive = self._now()
+        if not self.is_up:
+            self.is_up, self.cause, self._since = True, "", self._now()
+            self._log.info("connected to a cluster peer", peer=self._name)
+            self.changed.notify()
+
+    def applied(self, imported: tuple[str, ...] | None) -> None:
+        """Note the services that the peer exports, once it has listed them."""
+        if imported is not None and imported is not self.imported:
+            self.imported = imported
+            self.changed.notify()
+
+    def sent(self) -> None:
+        """Note that something was sent."""
+        self._last_send = self._now()
+
+    def failed(self, cause: str) -> None:
+        """Note that a stream has ended, or could not be opened. A repeated cause is logged once."""
+        cause = one_line(cause)
+        if cause != self.cause:
+            self._log.warn("no connection to a cluster peer", peer=self._name, cause=cause)
+        if self.is_up:
+            self._since = self._now()
+        self.is_up, self.cause, self.problem = False, cause, ""
+        self.changed.notify()
+
+    def silent_s(self) -> float:
+        """Return for how long this leader has heard nothing from the peer."""
+        return self._clock.monotonic() - self._heard_at
+
+    def status(self, cause: str) -> StreamStatus:
+        """Return the status as the API shows it."""
+        return StreamStatus(
+            imported_services=self.imported or None,
+            exported_services=self.exported or None,
+            last_heartbeat=self._last_heartbeat,
+            last_receive=self._last_receive,
+            last_send=self._last_send,
+            cause=cause,
+            since=self._since,
+        )
+
+    def _now(self) -> GoTime:
+        return instant(self._clock.wall_ns())
+
+
+def one_line(text: str) -> str:
+    """Return a text that may come from a peer as one short, printable line."""
+    return "".join(each if each.isprintable() else " " for each in text[:CAUSE_CHARACTERS_MAX])

@@ -1,0 +1,233 @@
+"""The protocol of one peering stream, at either end. Pure.
+
+Nothing that arrives waits for something to be sent, and the reverse. Both directions keep only the newest value of
+each resource, so a slow peer or a slow disk costs memory in proportion to the catalog, not to time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from pyconsul_agent.errors import ConsulError, DecodeError
+from pyconsul_agent.record import Record
+from pyconsul_agent.wire.grpc import Status
+from pyconsul_agent.wire.peering import (
+    ADDRESSES,
+    BUNDLE,
+    SERVICE,
+    SERVICE_LIST,
+    STREAM_MESSAGE,
+    UPSERT,
+    Packed,
+    Refusal,
+    Request,
+    Response,
+    Signal,
+    StreamMessage,
+)
+
+Key = tuple[str, str]
+"""A resource: the URL of its type, and the name of a service. The other types have one resource, without a name."""
+
+TYPES = (BUNDLE, ADDRESSES, SERVICE_LIST, SERVICE)
+"""In the order of sending. The list removes services at the peer, so it must not overtake those that it adds."""
+HEARTBEAT_S = 10.0
+SILENCE_S = 40.0
+"""Consul sends a heartbeat every 15 seconds."""
+INBOX_BYTES_MAX = 16 * 1024 * 1024
+RESOURCE_OVERHEAD_BYTES = 1024
+UNSENT_MESSAGES_MAX = 50_000
+MESSAGES_BURST, MESSAGES_PER_S = 100_000.0, 5_000.0
+TEXT_CHARACTERS_MAX = 512
+"""Of a nonce, the name of a service, and the part of a refusal that is kept."""
+
+
+class StreamError(ConsulError):
+    """The peer has broken the protocol or a limit, or is silent. It ends this stream and nothing else."""
+
+
+class Resource(Record):
+    """A value that the peer has sent."""
+
+    type_url: str
+    name: str
+    payload: bytes
+    nonce: str
+
+
+class PeerStream:
+    """The state of a stream after its `Open`. `remote_id` is the acceptor's ID of the peering, or empty there."""
+
+    def __init__(self, remote_id: str, now: float) -> None:
+        self.is_terminated = False
+        """Whether the peer has said that it deleted the peering."""
+        self.refused: dict[Key, str] = {}
+        """What the peer could not apply, and why. It is sent again with each heartbeat."""
+        self._remote_id = remote_id
+        self._wanted_types = [each for each in TYPES if remote_id or each != ADDRESSES]
+        self._subscribed: set[str] = set()
+        self._changed: dict[str, dict[str, None]] = {each: {} for each in TYPES}
+        self._sent: dict[Key, tuple[bytes, str]] = {}
+        """The digest and the nonce of each resource's last response."""
+        self._by_nonce: dict[str, Key] = {}
+        self._nonces = 0
+        self._inbox: dict[Key, Resource] = {}
+        self._inbox_bytes = 0
+        self._outgoing: list[bytes] = []
+        self._is_ending = False
+        self._heard_at = self._budget_at = self._heartbeat_at = now
+        self._budget = MESSAGES_BURST
+        for type_url in self._wanted_types:
+            self._send(StreamMessage(request=Request(peer_id=remote_id, type_url=type_url)))
+
+    # --- receiving ------------------------------------------------------------------------------------------------
+
+    def receive(self, data: bytes, now: float) -> StreamMessage:
+        """Take a message of the peer, and return it decoded. Raises StreamError."""
+        self._budget = min(MESSAGES_BURST, self._budget + (now - self._budget_at) * MESSAGES_PER_S) - 1
+        self._heard_at = self._budget_at = now
+        if self._budget < 0:
+            raise StreamError(f"the peer sends more than {MESSAGES_PER_S:.0f} messages a second")
+        try:
+            message = STREAM_MESSAGE.decode(data)
+        except DecodeError as error:
+            raise StreamError(f"the peer has sent a malformed message: {error}") from None
+        if message.request is not None:
+            self._request(message.request)
+        elif message.response is not None:
+            self._response(message.response)
+        elif message.terminated is not None:
+            self.is_terminated = True
+        if len(self._outgoing) > UNSENT_MESSAGES_MAX:
+            raise StreamError("the peer sends, but does not read")
+        return message
+
+    @property
+    def is_full(self) -> bool:
+        """Whether reading should pause until resources have been taken."""
+        return self._inbox_bytes > INBOX_BYTES_MAX
+
+    def take_resources(self, count_max: int) -> list[Resource]:
+        """Remove and return the oldest resources: several services, or one resource of another type."""
+        taken: list[Resource] = []
+        for resource in self._inbox.values():
+            if len(taken) == count_max or (taken and (taken[0].type_url, resource.type_url) != (SERVICE, SERVICE)):
+                break
+            taken.append(resource)
+        for resource in taken:
+            self._remove((resource.type_url, resource.name))
+        return taken
+
+    def acknowledge(self, resource: Resource, error: str = "") -> None:
+        """Tell the peer that a resource was applied, or why it was not."""
+        refusal = Refusal(code=Status.INTERNAL, message=error) if error else None
+        self._send(StreamMessage(request=Request(type_url=resource.type_url, nonce=resource.nonce, error=refusal)))
+
+    def _request(self, request: Request) -> None:
+        if request.type_url not in TYPES:
+            return  # a later version may offer more
+        if request.type_url not in self._subscribed:
+            if self._remote_id and request.peer_id not in ("", self._remote_id):
+                raise StreamError("the peer subscribes for another peering")
+            self._subscribed.add(request.type_url)
+        elif (key := self._by_nonce.get(request.nonce)) is not None:
+            if request.error is None:
+                self.refused.pop(key, None)
+            else:
+                self.refused[key] = request.error.message[:TEXT_CHARACTERS_MAX]
+
+    def _response(self, response: Response) -> None:
+        if response.type_url not in self._wanted_types or response.operation != UPSERT:
+            raise StreamError("the peer has sent a resource that was not asked for")
+        if response.resource is None or response.resource.type_url != response.type_url:
+            raise StreamError("the peer has sent a response without its resource")
+        if max(len(response.nonce), len(response.resource_id)) > TEXT_CHARACTERS_MAX:
+            raise StreamError(f"the peer has sent a name of more than {TEXT_CHARACTERS_MAX} characters")
+        name = response.resource_id if response.type_url == SERVICE else ""
+        # The new value goes to the end. In the old one's place it would overtake what the peer sent in between.
+        if (replaced := self._remove((response.type_url, name))) is not None:
+            self.acknowledge(replaced)
+        self._inbox[response.type_url, name] = Resource(
+            response.type_url, name, response.resource.value, response.nonce
+        )
+        self._inbox_bytes += len(response.resource.value) + RESOURCE_OVERHEAD_BYTES
+
+    def _remove(self, key: Key) -> Resource | None:
+        resource = self._inbox.pop(key, None)
+        if resource is not None:
+            self._inbox_bytes -= len(resource.payload) + RESOURCE_OVERHEAD_BYTES
+        return resource
+
+    # --- sending --------------------------------------------------------------------------------------------------
+
+    def mark(self, key: Key) -> None:
+        """Note that a resource may have changed. Its value is read only when it can be sent."""
+        self._changed[key[0]][key[1]] = None
+
+    def forget(self, key: Key) -> None:
+        """Note that a resource is no longer exported."""
+        self._changed[key[0]].pop(key[1], None)
+        self.refused.pop(key, None)
+        self._forget_sent(key)
+
+    def next_changed(self) -> Key | None:
+        """Remove and return a marked resource to which the peer has subscribed."""
+        for type_url in () if self._is_ending else TYPES:
+            names = self._changed[type_url]
+            if names and type_url in self._subscribed:
+                name = next(iter(names))
+                del names[name]
+                return type_url, name
+        return None
+
+    def publish(self, key: Key, payload: bytes) -> None:
+        """Send the value of a resource, unless the peer has it."""
+        digest = hashlib.blake2b(payload, digest_size=16).digest()
+        if self._sent.get(key, (b"", ""))[0] == digest:
+            return
+        self._forget_sent(key)
+        self._nonces += 1
+        type_url, nonce = key[0], f"{self._nonces:08x}"
+        self._sent[key], self._by_nonce[nonce] = (digest, nonce), key
+        packed = Packed(type_url=type_url, value=payload)
+        response = Response(nonce=nonce, type_url=type_url, resource_id=key[1], resource=packed, operation=UPSERT)
+        self._send(StreamMessage(response=response))
+
+    def terminate(self) -> None:
+        """Tell the peer that the peering was deleted here. Nothing is sent after that."""
+        self._send(StreamMessage(terminated=Signal()))
+        self._is_ending = True
+
+    def take_outgoing(self) -> list[bytes]:
+        """Remove and return the messages to send."""
+        messages, self._outgoing = self._outgoing, []
+        return messages
+
+    def _forget_sent(self, key: Key) -> None:
+        if (sent := self._sent.pop(key, None)) is not None:
+            del self._by_nonce[sent[1]]
+
+    def _send(self, message: StreamMessage) -> None:
+        if not self._is_ending:
+            self._outgoing.append(STREAM_MESSAGE.encode(message))
+
+    # --- time -----------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick`."""
+        return min(self._heartbeat_at, self._heard_at + SILENCE_S)
+
+    def tick(self, now: float) -> bool:
+        """Send a heartbeat if one is due, and return whether it was. Raises StreamError if the peer is silent."""
+        if self.is_full:  # this end is not reading, so the silence is not the peer's
+            self._heard_at = now
+        if now >= self._heard_at + SILENCE_S:
+            raise StreamError(f"no heartbeat for {SILENCE_S:.0f} s")
+        if now < self._heartbeat_at:
+            return False
+        self._heartbeat_at = now + HEARTBEAT_S
+        self._send(StreamMessage(heartbeat=Signal()))
+        for key in self.refused:
+            self._forget_sent(key)
+            self.mark(key)
+        return True

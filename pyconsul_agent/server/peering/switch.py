@@ -1,0 +1,166 @@
+"""Peering on a server: its endpoints, and the switch that loads the rest when the first peering appears."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.connect_switch import ConnectSwitch
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.state.store import INDEX_TABLE, PEERING_INDEX, raw
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.connect_ca import IssuedCert
+from pyconsul_agent.structs.methods import Empty
+from pyconsul_agent.structs.peering import (
+    ExchangeOutcome,
+    ExchangeRequest,
+    IndexedExports,
+    IndexedPeerings,
+    Peering,
+    PeeringRequest,
+    PeeringSignRequest,
+)
+from pyconsul_agent.structs.requests import DCSpecificRequest
+
+if TYPE_CHECKING:
+    from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+    from pyconsul_agent.server.peering.service import PeeringService
+
+DISABLED = "peering must be enabled to use this endpoint"
+NO_CONNECT = "connect.enabled must be set to true in the server's configuration when generating peering tokens"
+
+
+class PeeringSwitch(Family):
+    """`remote` calls the leader, be it ours or Consul's. `restart_duties` makes this leader begin its duties anew."""
+
+    def __init__(
+        self,
+        core: Core,
+        blocking: Blocking,
+        remote: Remote,
+        connect: ConnectSwitch,
+        restart_duties: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._core = core
+        self._blocking = blocking
+        self._remote = remote
+        self._connect = connect
+        self._restart_duties = restart_duties
+        self._changed = Notifier()
+        core.store.on_peerings_changed = self._changed.notify
+
+    @cached_property
+    def _service(self) -> PeeringService:
+        from pyconsul_agent.server.peering.service import PeeringService
+
+        return PeeringService(self._core, self._remote, self._connect, self._ensure_ca, self._changed)
+
+    def _is_used(self) -> bool:
+        return self._core.config.peering_enabled and self._core.store.index(PEERING_INDEX) > 0
+
+    def _enabled(self) -> PeeringService:
+        if not self._core.config.peering_enabled:
+            raise RPCError(DISABLED)
+        return self._service
+
+    async def lead(self) -> None:
+        """The leader's duty."""
+        await self._changed.until(self._is_used)
+        await self._service.lead()
+
+    async def keep_port(self) -> None:
+        """Every server's task."""
+        await self._changed.until(self._is_used)
+        await self._service.keep_port()
+
+    def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
+        """See `PeeringPort.claim`."""
+        return self._service.port.claim(hello) if self._is_used() else None
+
+    def peerings(self) -> list[Peering]:
+        """Return the peerings with their state."""
+        return self._service.peerings() if self._core.store.index(PEERING_INDEX) else []
+
+    def port_problem(self) -> str:
+        """Return why peers cannot connect to this server although they should."""
+        return self._service.port.problem if self._is_used() else ""
+
+    def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+        """Yield the leader's gauges."""
+        return self._service.gauges() if self._is_used() else iter(())
+
+    async def _ensure_ca(self) -> None:
+        """Peers verify the servers by Connect's CA. Unless the configuration forbids it, Connect turns on for that."""
+        if ca := self._connect.ca():
+            await ca.ensure()
+        elif self._core.config.connect_follows_state:
+            await asyncio.shield(self._turn_connect_on())
+        else:
+            raise RPCError(NO_CONNECT)
+
+    async def _turn_connect_on(self) -> None:
+        await self._connect.create_ca()
+        self._core.log.info("created Connect's CA, which cluster peers verify the servers by")
+        await self._restart_duties()
+
+    @serves(methods.PEERING_GENERATE_TOKEN)
+    async def generate_token(self, request: PeeringRequest) -> str:
+        """Return a token for another cluster."""
+        return await self._enabled().generate_token(request)
+
+    @serves(methods.PEERING_ESTABLISH)
+    async def establish(self, request: PeeringRequest) -> Empty:
+        """Peer with the cluster that has generated a token."""
+        await self._enabled().establish(request)
+        return Empty()
+
+    @serves(methods.PEERING_DELETE)
+    async def delete(self, request: PeeringRequest) -> Empty:
+        """Delete a peering. One that does not exist is no error."""
+        await self._enabled().tokens.delete(request)
+        return Empty()
+
+    @serves(methods.PEERING_EXCHANGE)
+    async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
+        """Spend a token that a dialer has shown to any server."""
+        return await self._enabled().tokens.exchange(request)
+
+    @serves(methods.PEERING_SIGN)
+    async def sign(self, request: PeeringSignRequest) -> IssuedCert:
+        """Sign the certificate that a server shows to peers."""
+        return await self._enabled().sign(request)
+
+    @serves(methods.PEERING_STATES)
+    async def states(self, request: DCSpecificRequest) -> IndexedPeerings:
+        """List the peerings. A blocking query waits for stored changes, not for those of a stream."""
+
+        def query(watch: WatchSet) -> IndexedPeerings:
+            watch.row(INDEX_TABLE, raw(PEERING_INDEX))
+            return IndexedPeerings(index=self._core.store.index(PEERING_INDEX), peerings=tuple(self.peerings()))
+
+        return await self._blocking.run(request, query)
+
+    @serves(methods.PEERING_EXPORTS)
+    async def exports(self, request: DCSpecificRequest) -> IndexedExports:
+        """List the exported services with their peers."""
+
+        def query(watch: WatchSet) -> IndexedExports:
+            from pyconsul_agent.server.peering.exporter import exports
+
+            index, by_peer = exports(self._core.store, watch)
+            peers: dict[str, tuple[str, ...]] = {}
+            for peer, names in sorted(by_peer.items()):
+                for name in names:
+                    peers[name] = (*peers.get(name, ()), peer)
+            return IndexedExports(index=index, services=peers)
+
+        return await self._blocking.run(request, query)

@@ -1,0 +1,236 @@
+"""The leader's side of making and deleting a peering: generate a token, exchange it, establish, delete."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent import patterns
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.fsm.opaque.peering import ESTABLISH, EXCHANGE, GENERATE
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.endpoints.shared import node_id_problem
+from pyconsul_agent.server.peering import identity
+from pyconsul_agent.server.peering.dialer import DialFailed, exchange_secret
+from pyconsul_agent.server.peering.importer import ADDRESSES_MAX
+from pyconsul_agent.server.peering.rows import SIGNING_KEY, Farewell, PeeringRows, is_same_secret, secret_step
+from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.peering import (
+    ExchangeOutcome,
+    ExchangeRequest,
+    Peering,
+    PeeringRequest,
+    PeeringState,
+    PeeringToken,
+)
+from pyconsul_agent.structs.service_rules import meta_problem
+from pyconsul_agent.version import VersionGate
+from pyconsul_agent.wire.go.gotypes import quote
+from pyconsul_agent.wire.grpc import Status
+from pyconsul_agent.wire.peering import decode_token, encode_token
+
+TOKEN_LIFE_S = 24 * 3600
+FAREWELL_LIFE_S = 30 * 24 * 3600
+PEERINGS_MAX = 256
+ESTABLISH_S = 25.0
+"""No further address is tried after this time."""
+CAUSES_SHOWN = 3
+_NAME = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+
+
+class Tokens:
+    """`ensure_ca` creates Connect's CA if there is none. Methods raise RPCError."""
+
+    def __init__(self, core: Core, rows: PeeringRows, ensure_ca: Callable[[], Awaitable[None]]) -> None:
+        self._core = core
+        self._rows = rows
+        self._ensure_ca = ensure_ca
+        self._log = core.log.named("peering")
+        self._changing: set[str] = set()
+
+    async def generate(self, request: PeeringRequest) -> str:
+        """Return a token for the other cluster. It replaces an earlier one of this peering that was not used."""
+        core, external = self._core, request.server_external_addresses or ()
+        self._check(request, dials=False)
+        if problem := _addresses_problem(external):
+            raise RPCError(f"invalid ServerExternalAddresses: {problem}")
+        await self._ensure_ca()
+        bundle, addresses = identity.own_bundle(core.store), identity.own_addresses(core)
+        if bundle is None:
+            raise RPCError("CA has not finished initializing")
+        peering = self._check(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
+        peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
+        await self._rows.put_metadata(SIGNING_KEY, core.env.uuid())  # a stolen server's copy ends with the renewal
+        # The expiry first, so that no token is ever valid without one.
+        await self._rows.put_token_expiry(peering.id, secret, core.agreed_time.estimate_s() + TOKEN_LIFE_S)
+        await self._rows.put(peering, secret_step(peering.id, GENERATE, secret))
+        self._log.info("generated a peering token", peer=peering.name)
+        token = PeeringToken(
+            ca=bundle.root_pems,
+            manual_server_addresses=external or None,
+            server_addresses=addresses,
+            server_name=identity.server_name(core.config.datacenter, bundle.trust_domain),
+            peer_id=peering.id,
+            establishment_secret=secret,
+            remote=identity.own_remote_info(core),
+        )
+        return encode_token(token)
+
+    async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
+        """Spend a token, and return the secret for streams."""
+        if refusal := self._refusal(request):
+            return ExchangeOutcome(refusal=refusal)
+        secret = self._core.env.uuid()
+        try:
+            await self._rows.change_secrets(
+                secret_step(request.peer_id, EXCHANGE, request.establishment_secret, secret)
+            )
+        except RPCError:
+            if refusal := self._refusal(request):  # another dialer was faster
+                return ExchangeOutcome(refusal=refusal)
+            raise
+        return ExchangeOutcome(stream_secret=secret)
+
+    def _refusal(self, request: ExchangeRequest) -> str:
+        peering = self._rows.with_id(request.peer_id)
+        if peering is None or peering.has_ended or peering.dial_addresses:
+            return "the token's peering does not exist there: it was deleted, or the token is from another cluster"
+        if not is_same_secret(self._rows.secrets(peering.id).establishment, request.establishment_secret):
+            return "invalid peering establishment secret: the token was already used, or a newer one has replaced it"
+        if self.has_token_expired(peering.id):
+            return f"the token has expired, because it is older than {TOKEN_LIFE_S // 3600} hours"
+        return ""
+
+    def has_token_expired(self, peering_id: str) -> bool:
+        """Return whether a peering has a token that was not used in time."""
+        expiry_s = self._rows.token_expiry_s(peering_id)
+        return expiry_s is not None and self._core.agreed_time.estimate_s() >= expiry_s
+
+    async def establish(self, request: PeeringRequest) -> Peering:
+        """Exchange a token at the other cluster. The peering is stored only if that succeeds."""
+        existing, token = self._check(request, dials=True), self._read_token(request.peering_token)
+        if request.peer_name in self._changing:
+            raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
+        peering = Peering(
+            id=self._core.env.uuid() if existing is None else existing.id,
+            name=request.peer_name,
+            meta=request.meta or (existing.meta if existing else None),
+            state=PeeringState.ESTABLISHING,
+            peer_id=token.peer_id,
+            peer_ca_pems=token.ca,
+            peer_server_name=token.server_name,
+            peer_server_addresses=token.server_addresses,
+            manual_server_addresses=token.manual_server_addresses,
+            remote=token.remote,
+        )
+        twin = next(
+            (each for each in self._rows.all() if each.peer_id == token.peer_id and each.id != peering.id), None
+        )
+        if twin is not None and not twin.has_ended:
+            raise RPCError(f"this token is for the peering {quote(twin.name)}. Use that name, or delete it first")
+        await self._core.raft.barrier()  # without a quorum, the token would be spent for nothing
+        self._changing.add(peering.name)
+        try:
+            secret = await self._exchange_at_any(peering, token.establishment_secret)
+            await self._store_established(peering, secret)
+        finally:
+            self._changing.discard(peering.name)
+        self._log.info("established a peering", peer=peering.name)
+        return peering
+
+    async def _store_established(self, peering: Peering, secret: str) -> None:
+        try:
+            await self._rows.put(peering, secret_step(peering.id, ESTABLISH, secret))
+        except RPCError as error:
+            # Not the cause's own text: a caller that retries after a lost leader would find the token spent.
+            self._log.warn("failed to store a peering", peer=peering.name, error=str(error))
+            raise RPCError(
+                "the token was accepted, but the peering may not have been stored. "
+                "If `peering list` does not show it, generate a new token"
+            ) from None
+
+    async def _exchange_at_any(self, peering: Peering, secret: str) -> str:
+        causes, loop = [], asyncio.get_running_loop()
+        deadline = loop.time() + ESTABLISH_S
+        for address in peering.dial_addresses:
+            try:
+                return await exchange_secret(self._core, peering, address, secret)
+            except DialFailed as error:
+                if error.status == Status.PERMISSION_DENIED:
+                    raise RPCError(f"a new peering token must be generated: {error}") from None
+                causes.append(str(error))
+            if loop.time() > deadline:
+                break
+        raise RPCError(f"cannot reach the peer, and nothing was stored: {'; '.join(causes[:CAUSES_SHOWN])}")
+
+    def _read_token(self, text: str) -> PeeringToken:
+        try:
+            token = decode_token(text)
+        except ValueError as error:
+            raise RPCError(f"invalid peering token: {error}") from None
+        addresses = (*(token.manual_server_addresses or ()), *(token.server_addresses or ()))
+        if not (addresses and token.server_name and token.establishment_secret) or node_id_problem(token.peer_id):
+            raise RPCError("invalid peering token: it lacks the addresses, the server name, the ID or the secret")
+        if problem := _addresses_problem(addresses) or identity.roots_problem(token.ca or ()):
+            raise RPCError(f"invalid peering token: {problem}")
+        own = identity.own_bundle(self._core.store)
+        if own is not None and token.server_name.lower().endswith(f".peering.{own.trust_domain}"):
+            raise RPCError("cannot create a peering within the same cluster: run `establish` in the other cluster")
+        return token
+
+    async def delete(self, request: PeeringRequest) -> None:
+        """Mark a peering for deletion. The leader then tells the peer, and removes what was imported."""
+        core, peering = self._core, self._rows.named(request.peer_name)
+        _check_partition(request)
+        if peering is None or peering.state == PeeringState.DELETING:
+            return
+        secrets = self._rows.secrets(peering.id)
+        if not peering.has_ended and (secret := secrets.active or secrets.pending):
+            until_s = core.agreed_time.estimate_s() + FAREWELL_LIFE_S
+            await self._rows.put_farewell(Farewell(peering=peering, secret=secret, until_s=until_s))
+        now = instant(core.env.clock.wall_ns())
+        await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
+        self._log.info("deleting a peering", peer=peering.name)
+
+    def _check(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
+        """Refuse a request that cannot succeed. Return the existing peering of that name."""
+        core, name = self._core, request.peer_name
+        _check_partition(request)
+        if not _NAME.fullmatch(name):
+            raise RPCError(
+                f"{quote(name[:100])} is not a valid peer name: it must consist of up to 63 lower case letters, digits "
+                "and '-', and must start and end with a letter or digit"
+            )
+        if problem := meta_problem(request.meta):
+            raise RPCError(f"meta tags failed validation: {problem}")
+        gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
+        if refusal := gate.refusal("peer_parameter", "cluster peering"):
+            raise RPCError(refusal)
+        existing = self._rows.named(name)
+        if existing is None:
+            if len(self._rows.all()) >= PEERINGS_MAX:
+                raise RPCError(f"a cluster can have {PEERINGS_MAX} peerings")
+        elif existing.state == PeeringState.DELETING:
+            raise RPCError(f"the peering {quote(name)} is being deleted. Try again in a few seconds")
+        elif existing.has_ended:
+            raise RPCError(f"the peer has ended the peering {quote(name)}. Delete it here first")
+        elif bool(existing.dial_addresses) != dials:
+            why = (
+                "there is an existing peering expecting to be dialed"
+                if dials
+                else "there is already an established peering"
+            )
+            raise RPCError(f"cannot create peering with name: {quote(name)}; {why}")
+        return existing
+
+
+def _check_partition(request: PeeringRequest) -> None:
+    if request.partition not in ("", "default"):
+        raise RPCError("Partitions are a Consul Enterprise feature")
+
+
+def _addresses_problem(addresses: tuple[str, ...]) -> str:
+    if len(addresses) > ADDRESSES_MAX:
+        return f"there are more than {ADDRESSES_MAX} addresses"
+    return next(filter(None, map(identity.address_problem, addresses)), "")

@@ -1,0 +1,193 @@
+"""The protobuf messages of cluster peering: its raft commands, its two gRPC services, and the token."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+
+from pyconsul_agent.record import Record, field
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.catalog import Locality
+from pyconsul_agent.structs.peering import (
+    ExchangeOutcome,
+    ExchangeRequest,
+    Peering,
+    PeeringRequest,
+    PeeringToken,
+    RemoteInfo,
+    StreamStatus,
+    TrustBundle,
+)
+from pyconsul_agent.wire.go import gojson
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.protobuf import Blob, MapOf, Message, Signed, Sub, Text, Texts, Unsigned
+
+PEERING_SERVICE = "/hashicorp.consul.internal.peering.PeeringService/"
+STREAM_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamResources"
+EXCHANGE_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/ExchangeSecret"
+
+_TYPES = "type.googleapis.com/hashicorp.consul.internal."
+SERVICE = f"{_TYPES}peerstream.ExportedService"
+SERVICE_LIST = f"{_TYPES}peerstream.ExportedServiceList"
+BUNDLE = f"{_TYPES}peering.PeeringTrustBundle"
+ADDRESSES = f"{_TYPES}peering.PeeringServerAddresses"
+UPSERT = 1
+
+MESSAGE_BYTES_MAX = 8 * 1024 * 1024
+TOKEN_CHARACTERS_MAX = 256 * 1024
+_OURS = 1000
+"""Field numbers from here on are ours. Consul skips them."""
+
+_TIME = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
+_LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
+_REMOTE = Message(RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Sub(3, "locality", _LOCALITY))
+_STATUS = Message(
+    StreamStatus,
+    Texts(1, "imported_services"),
+    Texts(2, "exported_services"),
+    Sub(3, "last_heartbeat", _TIME),
+    Sub(4, "last_receive", _TIME),
+    Sub(5, "last_send", _TIME),
+    Text(_OURS, "cause"),
+    Sub(_OURS + 1, "since", _TIME),
+)
+
+
+def _meta(number: int) -> MapOf:
+    return MapOf(number, "meta", Text(2, "value"), "")
+
+
+PEERING = Message(
+    Peering,
+    Text(1, "id"),
+    Text(2, "name"),
+    Text(3, "partition"),
+    Sub(4, "deleted_at", _TIME),
+    _meta(5),
+    Unsigned(6, "state"),
+    Text(7, "peer_id"),
+    Texts(8, "peer_ca_pems"),
+    Text(9, "peer_server_name"),
+    Texts(10, "peer_server_addresses"),
+    Unsigned(11, "create_index"),
+    Unsigned(12, "modify_index"),
+    Sub(13, "stream_status", _STATUS),
+    Sub(17, "remote", _REMOTE),
+    Texts(18, "manual_server_addresses"),
+)
+TRUST_BUNDLE = Message(
+    TrustBundle,
+    Text(1, "trust_domain"),
+    Text(2, "peer_name"),
+    Text(3, "partition"),
+    Texts(4, "root_pems"),
+    Text(5, "exported_partition"),
+)
+_NAME = Text(1, "peer_name")
+GENERATE_REQUEST = Message(PeeringRequest, _NAME, Text(2, "partition"), _meta(5), Texts(6, "server_external_addresses"))
+ESTABLISH_REQUEST = Message(PeeringRequest, _NAME, Text(2, "peering_token"), Text(3, "partition"), _meta(4))
+NAME_REQUEST = Message(PeeringRequest, _NAME, Text(2, "partition"))
+EXCHANGE_REQUEST = Message(ExchangeRequest, Text(1, "peer_id"), Text(2, "establishment_secret"))
+EXCHANGE_REPLY = Message(ExchangeOutcome, Text(1, "stream_secret"))
+
+
+class Open(Record, kw_only=True):
+    """The dialer's first message."""
+
+    peer_id: str = ""
+    stream_secret: str = field(default="", repr=False)
+    remote: RemoteInfo | None = None
+
+
+class Refusal(Record, kw_only=True):
+    """Why a response was not applied."""
+
+    code: int = 0
+    message: str = ""
+
+
+class Request(Record, kw_only=True):
+    """The first one for a type subscribes to it. Each later one acknowledges or refuses the response with `nonce`."""
+
+    peer_id: str = ""
+    nonce: str = ""
+    type_url: str = ""
+    error: Refusal | None = None
+
+
+class Packed(Record, kw_only=True):
+    """A `google.protobuf.Any`."""
+
+    type_url: str = ""
+    value: bytes = b""
+
+
+class Response(Record, kw_only=True):
+    """The whole current value of one resource."""
+
+    nonce: str = ""
+    type_url: str = ""
+    resource_id: str = ""
+    resource: Packed | None = None
+    operation: int = 0
+
+
+class Signal(Record):
+    """A message without fields."""
+
+
+class StreamMessage(Record, kw_only=True):
+    """A message of the stream, in either direction. One field is set."""
+
+    open: Open | None = None
+    request: Request | None = None
+    response: Response | None = None
+    terminated: Signal | None = None
+    heartbeat: Signal | None = None
+
+
+class Names(Record, kw_only=True):
+    """The list of exported services, or of the servers' addresses."""
+
+    names: tuple[str, ...] | None = None
+
+
+NAMES = Message(Names, Texts(1, "names"))
+_REFUSAL = Message(Refusal, Signed(1, "code"), Text(2, "message"))
+_PACKED = Message(Packed, Text(1, "type_url"), Blob(2, "value"))
+_RESPONSE = Message(
+    Response,
+    Text(1, "nonce"),
+    Text(2, "type_url"),
+    Text(3, "resource_id"),
+    Sub(4, "resource", _PACKED),
+    Unsigned(5, "operation"),
+)
+_REQUEST = Message(Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Sub(5, "error", _REFUSAL))
+STREAM_MESSAGE = Message(
+    StreamMessage,
+    Sub(1, "open", Message(Open, Text(1, "peer_id"), Text(2, "stream_secret"), Sub(3, "remote", _REMOTE))),
+    Sub(2, "request", _REQUEST),
+    Sub(3, "response", _RESPONSE),
+    Sub(4, "terminated", Message(Signal)),
+    Sub(5, "heartbeat", Message(Signal)),
+)
+
+
+def encode_token(token: PeeringToken) -> str:
+    """Return a token as operators copy it."""
+    return base64.b64encode(gojson.encode(token)).decode()
+
+
+def decode_token(text: str) -> PeeringToken:
+    """Read a token. Line breaks from copying are ignored. Raises ValueError, whose text never repeats the token."""
+    if len(text) > TOKEN_CHARACTERS_MAX:
+        raise ValueError(f"it is longer than {TOKEN_CHARACTERS_MAX} characters")
+    try:
+        data = base64.b64decode("".join(text.split()), validate=True)
+    except (binascii.Error, ValueError):
+        raise ValueError("it is not base64, or it is cut off") from None
+    try:
+        return decode(PeeringToken, parse(data), lenient=True)
+    except ValueError:
+        raise ValueError("it is cut off, or it is not the output of `peering generate-token`") from None

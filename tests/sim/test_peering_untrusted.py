@@ -1,0 +1,117 @@
+"""A peer that breaks the protocol or a limit loses its stream, and harms nothing else."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from pyconsul_agent.env import issuing
+from pyconsul_agent.errors import PermissionDenied, RPCError
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.peering import importer
+from pyconsul_agent.server.peering.dialer import DialFailed, _first_reply
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.catalog import Node, NodeService
+from pyconsul_agent.structs.connect_ca import CASignRequest
+from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
+from pyconsul_agent.structs.peering import PeeringSignRequest, TrustBundle
+from pyconsul_agent.wire import peering as wire
+from pyconsul_agent.wire import subscribe
+from pyconsul_agent.wire.grpc import GRPCError, encode_message
+from tests.sim.peering_support import Stranger, peer, response, service_response, simulate
+
+DB = CheckServiceNode(node=Node(node="host", address="203.0.113.9"), service=NodeService(id="db", service="db"))
+
+
+def with_service(**fields):
+    return replace(DB, service=replace(DB.service, **fields))
+
+
+def bad_messages(roots, domain):
+    many = [with_service(id=f"db{number}") for number in range(11)]
+    return {
+        "malformed message": encode_message(b"\xff\xff"),
+        "larger than max": b"\0" + (wire.MESSAGE_BYTES_MAX + 1).to_bytes(4),
+        "not asked for": response(wire.ADDRESSES, b""),
+        "malformed resource": response(wire.SERVICE, b"\x0a\x7f", "db"),
+        "without a valid node, ID or name": service_response("web", DB),
+        "valid node, ID or name": service_response("db", replace(DB, node=Node(node="a\0b"))),
+        "that is a gateway": service_response("db", with_service(kind="mesh-gateway")),
+        "more than 65536 bytes": service_response("db", with_service(tags=("x" * 70_000,))),
+        "exports more than": service_response("db", *many),
+        "invalid trust bundle": response(wire.BUNDLE, wire.TRUST_BUNDLE.encode(TrustBundle(root_pems=("x",)))),
+        "claims the trust domain": response(
+            wire.BUNDLE, wire.TRUST_BUNDLE.encode(TrustBundle(trust_domain=domain, root_pems=roots))
+        ),
+    }
+
+
+def test_a_bad_message_ends_that_stream_and_nothing_else(monkeypatch):
+    monkeypatch.setattr(importer, "INSTANCES_MAX", 10)
+
+    async def scenario(east, west):
+        await west.register("db")
+        await west.export("east", "db")
+        await peer(east, west)
+        stranger = Stranger(east, await east.token_for("stranger"))
+        domain = stranger.peering.peer_server_name.partition(".peering.")[2]
+        for cause, message in bad_messages(stranger.peering.peer_ca_pems, domain).items():
+            async with stranger.stream() as call:
+                with pytest.raises(GRPCError, match=cause):
+                    await call.send(message)
+                    while await call.receive() is not None:
+                        pass
+            state, shown = await east.state("stranger")
+            assert state == "FAILING" and cause in shown
+            assert (east.imports(), await east.state("west")) == (west.exports(), ("ACTIVE", ""))
+
+    simulate(scenario)
+
+
+def test_a_peer_writes_only_its_own_rows_and_cannot_exceed_a_limit_by_connecting_again(monkeypatch):
+    monkeypatch.setattr(importer, "INSTANCES_MAX", 2)
+
+    async def scenario(east, west):
+        await east.register("db")
+        local = await east.ok("GET /v1/health/service/db")
+        stranger = Stranger(east, await east.token_for("stranger"))
+        foreign = HealthCheck(node="n1", check_id="serfHealth", status="maintenance", output="x", peer_name="west")
+        for number in range(4):
+            name = "db" if number == 0 else f"more{number}"
+            sent = replace(with_service(id=name, service=name, peer_name="west"), checks=(foreign,))
+            with suppress(GRPCError):
+                async with stranger.stream() as call:
+                    await call.send(service_response(name, replace(sent, node=replace(DB.node, id="no UUID"))))
+                    await asyncio.sleep(1)
+        assert await east.ok("GET /v1/catalog/services?peer=stranger") == {"db": [], "more1": []}
+        [check] = await east.ok("GET /v1/health/checks/db?peer=stranger")
+        assert (check["CheckID"], check["Status"], check["Output"]) == ("db:overall-check", "critical", "")
+        assert await east.ok("GET /v1/catalog/services?peer=west") == {}
+        assert await east.ok("GET /v1/health/service/db") == local
+
+    simulate(scenario)
+
+
+def test_the_port_serves_only_peering_and_only_with_the_secret():
+    async def scenario(east, west):
+        stranger = Stranger(east, await east.token_for("stranger"))
+        for secret in ("", "00000000-0000-0000-0000-000000000000"):
+            with pytest.raises(DialFailed, match="invalid peering stream secret"):
+                async with stranger.stream(secret):
+                    pytest.fail("the stream was opened")
+        for path in (subscribe.PATH, f"{wire.PEERING_SERVICE}PeeringList"):
+            with pytest.raises(DialFailed, match="unknown service"):
+                async with _first_reply(stranger.core, stranger.peering, stranger.address, path, b""):
+                    pytest.fail("the call was served")
+
+        name, server = stranger.peering.peer_server_name, east.leader.server
+        domain = name.partition(".peering.")[2]
+        key, hosts = issuing.make_key(), issuing.host_names([name])
+        of_service = issuing.signing_request(key, f"spiffe://{domain}/ns/default/dc/dc1/svc/web", hosts)
+        with pytest.raises(RPCError, match="reserved for servers"):
+            await server.call(methods.CONNECT_CA_SIGN, CASignRequest(csr=of_service))
+        of_server = issuing.signing_request(key, f"spiffe://{domain}/agent/server/dc/dc1", hosts)
+        with pytest.raises(PermissionDenied):
+            await server.call(methods.PEERING_SIGN, PeeringSignRequest(csr=of_server))
+
+    simulate(scenario)

@@ -1,0 +1,108 @@
+"""The protocol of a peering stream, and the commands that store what arrives on it."""
+
+import pytest
+
+from pyconsul_agent.server.peering import stream as protocol
+from pyconsul_agent.server.peering.instances import commands_for
+from pyconsul_agent.server.peering.stream import HEARTBEAT_S, SILENCE_S, PeerStream, StreamError
+from pyconsul_agent.state import imports
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.catalog import Node, NodeService, Weights
+from pyconsul_agent.structs.requests import RegisterRequest
+from pyconsul_agent.wire.peering import ADDRESSES, SERVICE, SERVICE_LIST, STREAM_MESSAGE, Signal, StreamMessage
+
+DB, WEB, LIST = (SERVICE, "db"), (SERVICE, "web"), (SERVICE_LIST, "")
+HEARTBEAT = STREAM_MESSAGE.encode(StreamMessage(heartbeat=Signal()))
+
+
+def deliver(sender, receiver, now=0.0):
+    for message in sender.take_outgoing():
+        receiver.receive(message, now)
+
+
+@pytest.fixture
+def ends():
+    acceptor, dialer = PeerStream("", 0.0), PeerStream("id", 0.0)
+    deliver(acceptor, dialer)
+    deliver(dialer, acceptor)
+    return acceptor, dialer
+
+
+def test_the_list_goes_before_services_and_only_the_dialer_gets_addresses(ends):
+    for end in ends:
+        for key in (DB, LIST, (ADDRESSES, ""), DB):
+            end.mark(key)
+    assert list(iter(ends[0].next_changed, None)) == [(ADDRESSES, ""), LIST, DB]
+    assert list(iter(ends[1].next_changed, None)) == [LIST, DB]
+
+
+def test_a_value_is_sent_once_and_the_newest_replaces_a_waiting_one_at_the_end(ends):
+    sender, receiver = ends
+    for key, payload in ((DB, b"1"), (WEB, b"1"), (WEB, b"1"), (LIST, b"l"), (DB, b"2")):
+        sender.publish(key, payload)
+    assert len(sender._outgoing) == 4
+    deliver(sender, receiver)
+    batches = [[(each.name, each.payload) for each in receiver.take_resources(10)] for _ in range(4)]
+    assert batches == [[("web", b"1")], [("", b"l")], [("db", b"2")], []]
+
+
+def test_what_the_peer_could_not_store_is_sent_again(ends):
+    sender, receiver = ends
+    for error, refused in (("disk full", {DB: "disk full"}), ("", {})):
+        sender.publish(DB, b"1")
+        deliver(sender, receiver)
+        [resource] = receiver.take_resources(10)
+        receiver.acknowledge(resource, error)
+        deliver(receiver, sender)
+        assert sender.refused == refused
+        sender.tick(0.0 if error else HEARTBEAT_S)
+        assert sender.next_changed() == (DB if error else None)
+
+
+def test_silence_ends_the_stream_unless_this_end_has_stopped_reading(ends, monkeypatch):
+    acceptor, dialer = ends
+    acceptor.tick(SILENCE_S - 1)
+    with pytest.raises(StreamError, match="no heartbeat"):
+        acceptor.tick(SILENCE_S)
+    monkeypatch.setattr(protocol, "INBOX_BYTES_MAX", 10)
+    acceptor.publish(DB, b"x" * 11)
+    deliver(acceptor, dialer)
+    assert dialer.is_full and dialer.tick(10 * SILENCE_S)
+
+
+def test_an_endless_stream_ends(monkeypatch):
+    monkeypatch.setattr(protocol, "MESSAGES_BURST", 100.0)
+    stream = PeerStream("", 0.0)
+    with pytest.raises(StreamError, match="messages a second"):
+        for _ in range(101):
+            stream.receive(HEARTBEAT, 0.0)
+
+
+def test_a_peer_that_never_reads_loses_its_stream(ends, monkeypatch):
+    monkeypatch.setattr(protocol, "UNSENT_MESSAGES_MAX", 10)
+    sender, receiver = ends
+    with pytest.raises(StreamError, match="does not read"):
+        for number in range(20):
+            sender.publish(DB, b"%d" % number)
+            deliver(sender, receiver)
+
+
+def test_a_renamed_node_loses_no_service_whatever_the_order_of_updates():
+    store = Store()
+
+    def arrives(service, node_name):
+        node = Node(node=node_name, id="00000000-0000-0000-0000-000000000001", peer_name="east")
+        instance = NodeService(id=service, service=service, peer_name="east", weights=Weights(passing=1, warning=1))
+        commands = list(commands_for(store.tables, "east", {service: [(node, instance, None)]}))
+        with store.begin(store.index("peer.east:nodes") + 1) as txn:
+            for command in commands:
+                (imports.register if isinstance(command, RegisterRequest) else imports.deregister)(txn, command)
+        return commands
+
+    for service, node_name in (("db", "old"), ("web", "old"), ("db", "new"), ("web", "old"), ("web", "new")):
+        arrives(service, node_name)
+    assert [(row.node, row.service.id) for row in store.tables.imported_services.scan()] == [
+        ("new", "db"),
+        ("new", "web"),
+    ]
+    assert arrives("db", "new") == []
