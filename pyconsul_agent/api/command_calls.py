@@ -95,3 +95,23 @@ def node_order(action: str, query: Query) -> Call[Document]:
 def notification_test() -> Call[Document]:
     """A test message from the leader to each receiver of notifications."""
     return writing("POST", "/v1/operator/notifications/test", document, {})
+
+
+def peerings() -> Call[list[Document]]:
+    """Every peering."""
+    return reading("/v1/peerings", documents, {})
+
+
+def peering(method: str, name: str) -> Call[Document]:
+    """A GET or DELETE of one peering."""
+    return writing(method, f"/v1/peering/{escaped(name)}", document, {})
+
+
+def peering_write(action: str, body: Document) -> Call[Document]:
+    """A request for a "token", or to "establish" a peering."""
+    return writing("POST", f"/v1/peering/{action}", document, {}, body)
+
+
+def exported_services() -> Call[list[Document]]:
+    """The exported services with their peers."""
+    return reading("/v1/exported-services", documents, {})

@@ -1,0 +1,317 @@
+"""`peering generate-token`, `establish`, `list`, `read` and `delete`, and the commands for exports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from pyconsul_agent.api import command_calls
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.exports import add_exports, names_in
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.gotypes import quote
+from pyconsul_agent.wire.peering import TOKEN_CHARACTERS_MAX, decode_token
+
+Row = Mapping[str, Any]
+NAMES_SHOWN = 10
+
+
+def run_generate(context: Context, arguments: Sequence[str]) -> int:
+    """Print a token, alone on standard output."""
+    name, exported = _name(context, arguments), names_in(context.text("export"), "export")
+    api, as_json = admin_client(context), context.wants_json()
+    external = names_in(context.text("server-external-addresses"), "server-external-addresses")
+    body = {"PeerName": name, "Meta": context.pairs("meta"), "ServerExternalAddresses": external}
+    reply = api.read(f"Error generating peering token for {name}", command_calls.peering_write("token", body))
+    if as_json:
+        context.say_json(reply)
+    else:
+        context.say(reply["PeeringToken"])
+    with failing("The token cannot be read", ValueError):
+        token = decode_token(reply["PeeringToken"])
+    addresses = ", ".join(token.manual_server_addresses or token.server_addresses or ())
+    context.err.write(f"The other cluster's servers must be able to reach {addresses}.\n")
+    _export(api, exported, name)
+    return 0
+
+
+def run_establish(context: Context, arguments: Sequence[str]) -> int:
+    """Peer with the cluster of a token, and print what it exports."""
+    name, exported = _name(context, arguments), names_in(context.text("export"), "export")
+    api, as_json = admin_client(context), context.wants_json()
+    body = {"PeerName": name, "PeeringToken": _token(context), "Meta": context.pairs("meta")}
+    reply = api.read(f"Error establishing peering for {name}", command_calls.peering_write("establish", body))
+    if as_json:
+        context.say_json(reply)
+    else:
+        context.say(f"Successfully established peering connection with {name}")
+    _export(api, exported, name)
+    if not as_json:
+        context.say(_report(name, _read(api, name)))
+    return 0
+
+
+def _token(context: Context) -> str:
+    token, path = context.text("peering-token"), context.text("peering-token-file")
+    if token and path:
+        raise Failure("Give either -peering-token or -peering-token-file")
+    if path:
+        with opening("Error reading the peering token: "), Path(path).open("rb") as file:
+            data = file.read(2 * TOKEN_CHARACTERS_MAX + 2)
+        with failing(f"Error reading the peering token in {path}", DecodeError):
+            token = text_of(data)
+    if not token.strip():
+        raise Failure(f"The file {path} is empty" if path else "Missing the required -peering-token flag")
+    return "".join(token.split())
+
+
+def _report(name: str, peering: Row) -> str:
+    status = peering.get("StreamStatus") or {}
+    services = [printable(each) for each in status.get("ImportedServices") or ()]
+    if peering.get("State") != "ACTIVE":
+        cause = f" ({printable(status['Cause'])})" if status.get("Cause") else ""
+        return f"It is not connected yet{cause}. See `peering list`."
+    if not services:
+        return f"{name} exports no service to this cluster yet."
+    more = f" and {len(services) - NAMES_SHOWN} more" if len(services) > NAMES_SHOWN else ""
+    return f"From there: {', '.join(services[:NAMES_SHOWN])}{more}. Try: dig {services[0]}.service.{name}.peer.consul"
+
+
+def _export(api: API, services: Sequence[str], peer: str) -> None:
+    if services:
+        try:
+            add_exports(api, services, [peer])
+        except Failure as failure:
+            raise Failure(f"That succeeded, but nothing was exported. Use `services export`. {failure}") from None
+
+
+def run_list(context: Context, arguments: Sequence[str]) -> int:
+    """Print every peering with its state."""
+    at_most(arguments, 0)
+    as_json = context.wants_json()
+    peerings = admin_client(context).read("Error listing peerings", command_calls.peerings()) or []
+    if as_json:
+        context.say_json(peerings)
+    elif not peerings:
+        context.say("There are no peering connections.")
+    else:
+        header = ("Name", "State", "Imported Svcs", "Exported Svcs", "Meta", "For", "Cause")
+        context.say(columnize([header, *map(_list_row, peerings)]))
+    return 0
+
+
+def _list_row(peering: Row) -> list[str]:
+    status = peering["StreamStatus"]
+    cells = (
+        peering["Name"],
+        peering["State"],
+        str(len(status["ImportedServices"] or ())),
+        str(len(status["ExportedServices"] or ())),
+        ",".join(f"{key}={value}" for key, value in (peering.get("Meta") or {}).items()),
+        _age(status.get("Since")),
+        status.get("Cause", ""),
+    )
+    return [printable(cell) for cell in cells]
+
+
+def _age(since: str | None) -> str:
+    if not since:
+        return ""
+    seconds = max(0, int((datetime.now(UTC) - datetime.fromisoformat(since)).total_seconds()))
+    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length}{unit}"
+    return f"{seconds}s"
+
+
+def run_read(context: Context, arguments: Sequence[str]) -> int:
+    """Print one peering."""
+    name, as_json = _name(context, arguments), context.wants_json()
+    peering = _read(admin_client(context), name)
+    if as_json:
+        context.say_json(peering)
+    else:
+        context.say("\n".join(map(printable, _details(peering))))
+    return 0
+
+
+def _read(api: API, name: str) -> Row:
+    with failing("Error reading peering", APIError):
+        peering: Row | None = api.json(command_calls.peering("GET", name), absent=404)
+    if peering is None:
+        raise Failure(f"No peering with name {name} found.")
+    return peering
+
+
+def _details(peering: Row) -> Iterator[str]:
+    status = peering["StreamStatus"]
+    yield f"Name:         {peering['Name']}"
+    yield f"ID:           {peering['ID']}"
+    if peering.get("DeletedAt"):
+        yield f"DeletedAt:    {peering['DeletedAt']}"
+    yield f"State:        {peering['State']}"
+    yield from (f"{key + ':':14}{status[key]}" for key in ("Since", "Cause") if status.get(key))
+    if peering.get("Meta"):
+        yield "Meta:"
+        yield from (f"    {key}={value}" for key, value in peering["Meta"].items())
+    yield ""
+    yield f"Peer ID:               {peering.get('PeerID', '')}"
+    yield f"Peer Server Name:      {peering.get('PeerServerName', '')}"
+    yield f"Peer CA Pems:          {len(peering.get('PeerCAPems') or ())}"
+    if peering.get("PeerServerAddresses"):
+        yield "Peer Server Addresses:"
+        yield from (f"    {address}" for address in peering["PeerServerAddresses"])
+    yield ""
+    yield f"Imported Services: {len(status['ImportedServices'] or ())}"
+    yield f"Exported Services: {len(status['ExportedServices'] or ())}"
+    yield ""
+    yield f"Last Heartbeat:    {status['LastHeartbeat'] or '<nil>'}"
+    yield f"Last Send:         {status['LastSend'] or '<nil>'}"
+    yield f"Last Receive:      {status['LastReceive'] or '<nil>'}"
+    yield ""
+    yield f"Create Index: {peering['CreateIndex']}"
+    yield f"Modify Index: {peering['ModifyIndex']}"
+
+
+def run_delete(context: Context, arguments: Sequence[str]) -> int:
+    """Delete a peering. One that does not exist is no error, as in Consul, but is mentioned."""
+    name, api = _name(context, arguments), admin_client(context)
+    with failing(f"Error deleting peering for {name}", APIError):
+        if api.json(command_calls.peering("GET", name), absent=404) is None:
+            context.complain(f"There is no peering with the name {quote(name)}, so nothing was deleted.")
+            return 0
+        api.body(command_calls.peering("DELETE", name))
+    context.say(f"Successfully submitted peering connection, {name}, for deletion")
+    return 0
+
+
+def run_export(context: Context, arguments: Sequence[str]) -> int:
+    """Export a service to peers."""
+    name, peers = _name(context, arguments), names_in(context.text("consumer-peers"), "consumer-peers")
+    if context.text("consumer-partitions"):
+        raise Failure("Partitions are a Consul Enterprise feature")
+    if not peers:
+        raise Failure("Missing the required -consumer-peers or -consumer-partitions flag")
+    api = admin_client(context)
+    add_exports(api, [name], peers)
+    context.say(f"Successfully exported service {quote(name)} to cluster peers {quote(context.text('consumer-peers'))}")
+    try:
+        known = {peering["Name"] for peering in api.json(command_calls.peerings()) or ()}
+    except APIError:  # the token needs no peering:read for an export
+        return 0
+    for peer in peers:
+        if peer.lower() not in known:
+            context.complain(f"Warning: there is no peering with the name {quote(peer)} yet.")
+    return 0
+
+
+def run_exports(context: Context, arguments: Sequence[str]) -> int:
+    """Print the exported services with their peers."""
+    at_most(arguments, 0)
+    as_json = context.wants_json()
+    rows = admin_client(context).read("Error reading exported services", command_calls.exported_services()) or []
+    if as_json:
+        context.say_json(rows)
+    elif not rows:
+        context.say("No exported services found")
+    else:
+        table = [(printable(row["Service"]), printable(", ".join(row["Consumers"]["Peers"]))) for row in rows]
+        context.say(columnize([("Service", "Consumer Peers"), *table]))
+    return 0
+
+
+def _name(context: Context, arguments: Sequence[str]) -> str:
+    at_most(arguments, 0)
+    if not context.text("name"):
+        raise Failure("Missing the required -name flag")
+    return context.text("name")
+
+
+NAME = Flag("name", "string", "This cluster's name for the other cluster. Required.")
+META = Flag("meta", "pairs", "Metadata pair key=value. May be given several times.")
+EXPORT_FLAG = Flag("export", "string", "Services to export to that cluster, separated by commas, or * for all.")
+
+GENERATE_TOKEN = Command(
+    "consul peering generate-token [options] -name <peer name>",
+    "Prints a token with which another cluster can peer with this one. It is a secret, works once, and expires "
+    "after 24 hours.",
+    run_generate,
+    (
+        ADMIN_DATA_DIR,
+        EXPORT_FLAG,
+        FORMAT,
+        META,
+        NAME,
+        Flag(
+            "server-external-addresses",
+            "string",
+            "The host:port addresses at which the other cluster reaches these servers, separated by commas. "
+            "Use it behind NAT or a load balancer.",
+        ),
+    ),
+    groups="CP",
+)
+ESTABLISH = Command(
+    "consul peering establish [options] -name <peer name> -peering-token-file <file>",
+    "Peers with the cluster that has generated the token. If that cannot be reached, nothing is stored.",
+    run_establish,
+    (
+        ADMIN_DATA_DIR,
+        EXPORT_FLAG,
+        FORMAT,
+        META,
+        NAME,
+        Flag("peering-token", "string", "The token. Other users of this machine can see it, so prefer a file."),
+        Flag("peering-token-file", "string", "The file that holds the token.", shown="path"),
+    ),
+    groups="CP",
+)
+LIST = Command(
+    "consul peering list [options]",
+    "Lists the peerings. For each, it shows the state, for how long the leader has seen it, and its cause.",
+    run_list,
+    (ADMIN_DATA_DIR, FORMAT),
+    groups="CP",
+)
+READ = Command(
+    "consul peering read [options] -name <peer name>",
+    "Shows a peering.",
+    run_read,
+    (ADMIN_DATA_DIR, FORMAT, NAME),
+    groups="CP",
+)
+DELETE = Command(
+    "consul peering delete [options] -name <peer name>",
+    "Deletes a peering. Both clusters then remove what they have imported through it.",
+    run_delete,
+    (ADMIN_DATA_DIR, NAME),
+    groups="CP",
+)
+EXPORT = Command(
+    "consul services export [options] -name <service name> -consumer-peers <peers>",
+    "Exports a service to cluster peers, by adding it to the config entry exported-services.",
+    run_export,
+    (
+        ADMIN_DATA_DIR,
+        Flag("consumer-partitions", "string", "Refused: partitions belong to Consul Enterprise."),
+        Flag("consumer-peers", "string", "The peers, separated by commas. Required."),
+        Flag("name", "string", "The service, or * for all. Required."),
+    ),
+    groups="CNP",
+)
+EXPORTS = Command(
+    "consul services exported-services [options]",
+    "Lists the exported services with their peers.",
+    run_exports,
+    (ADMIN_DATA_DIR, FORMAT),
+    groups="CP",
+)

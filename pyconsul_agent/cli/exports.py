@@ -1,0 +1,45 @@
+"""Adds services to the config entry `exported-services`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from pyconsul_agent.api.mesh import ConfigEntries
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.http_api import API, APIError, call
+
+KIND, NAME = "exported-services", "default"
+ATTEMPTS_MAX = 5
+
+
+def names_in(text: str, flag: str) -> list[str]:
+    """Return the names of a comma-separated flag. Raises Failure if one is empty."""
+    names = [name.strip() for name in text.split(",")] if text else []
+    if not all(names):
+        raise Failure(f"-{flag} has an empty name")
+    return names
+
+
+def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None:
+    """Export each service to each peer, and keep all other exports, also concurrent ones. Raises Failure."""
+    for _ in range(ATTEMPTS_MAX):
+        with failing(f"Error reading config entry {KIND}/{NAME}", APIError):
+            entry = api.json(call(ConfigEntries.get, KIND, NAME), absent=404) or {}
+        exported = [dict(each) for each in entry.get("Services") or ()]
+        for service in services:
+            _add(exported, service, peers)
+        changed = {"Kind": KIND, "Name": NAME, "Services": exported, "Meta": entry.get("Meta")}
+        if api.perform("Error writing config entry", call(ConfigEntries.put, changed, cas=entry.get("ModifyIndex", 0))):
+            return
+    raise Failure("Config entry was changed during update. Please try again")
+
+
+def _add(exported: list[dict[str, Any]], service: str, peers: Sequence[str]) -> None:
+    row = next((each for each in exported if each["Name"] == service), None)
+    if row is None:
+        row = {"Name": service}
+        exported.append(row)
+    consumers = list(row.get("Consumers") or ())
+    known = {consumer.get("Peer") for consumer in consumers}
+    row["Consumers"] = consumers + [{"Peer": peer} for peer in dict.fromkeys(peers) if peer not in known]
