@@ -1,9 +1,13 @@
 """A real Prometheus, set up by the monitoring page with the files of examples/monitoring.
 
 It must be silent about a healthy cluster, follow a new CA, and fire for a killed server and for a lost quorum.
+Its counters must stay right through an idle period and a rolling restart.
 """
 
 import shutil
+import sys
+import time
+from urllib.parse import urlencode
 
 import pytest
 
@@ -15,6 +19,8 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.long
 
 FIRES_S = 240.0
+IDLE_S = 100.0
+"""Longer than the page's `prometheus_retention_time` and two scrapes."""
 
 
 class Prometheus:
@@ -34,6 +40,22 @@ class Prometheus:
     def alerts(self, *states):
         """The names of those in these states."""
         return {each["labels"]["alertname"] for each in self._get("alerts")["alerts"] if each["state"] in states}
+
+    def query(self, expression):
+        """Return the result of an instant query, as values by labels."""
+        series = self._get(f"query?{urlencode({'query': expression})}")["result"]
+        return {tuple(sorted(each["metric"].items())): float(each["value"][1]) for each in series}
+
+    def counters(self):
+        """Return the names of the series that may only grow: counters, and the counts of summaries."""
+        types = {name: entries[0]["type"] for name, entries in self._get("metadata").items()}
+        counters = [name for name, kind in types.items() if kind == "counter"]
+        return counters + [f"{name}_count" for name, kind in types.items() if kind == "summary"]
+
+    def wait_for_new_scrapes(self):
+        """Wait until each of the three servers has been scraped again."""
+        before = set(self.scraped().values())
+        wait_for(lambda: len(set(self.scraped().values()) - before) == 3, "new scrapes", timeout_s=FIRES_S, every_s=1)
 
 
 def start_prometheus(cluster):
@@ -74,3 +96,58 @@ def test_prometheus_scrapes_over_https_through_a_new_ca_and_alerts_fire(enrolled
     next(each for each in enrolled.servers if each.is_on and each is not enrolled.leader()).power_off()
     wait_for(lambda: "ConsulNoLeader" in seen.alerts("firing"), "a lost quorum fires", timeout_s=FIRES_S)
     assert "ConsulServerDown" in seen.alerts("firing"), "the servers are still missed"
+
+
+def since(start):
+    """Return the range selector from `start`, a time of `time.monotonic`, until now."""
+    return f"[{int(time.monotonic() - start)}s]"
+
+
+def counters_that_fell(seen, start, *, allowed):
+    """Return the series that were reset more than `allowed` times since `start`."""
+    found = {name: seen.query(f"resets({name}{since(start)}) > {allowed}") for name in seen.counters()}
+    return {name: series for name, series in found.items() if series}
+
+
+def logged(cluster, text):
+    """Count how often the servers have logged a text."""
+    return sum(server.log().count(text) for server in cluster.servers)
+
+
+def test_counters_are_right_after_idling_and_a_rolling_restart_and_only_a_stopped_service_fires(enrolled):
+    seen, host = start_prometheus(enrolled), enrolled.client
+    host.start("web", sys.executable, "-m", "http.server", "--bind=127.0.0.1", "8080")
+    service = {"Name": "web", "Port": 8080, "Check": {"TCP": "127.0.0.1:8080", "Interval": "5s"}}
+    enrolled.api("PUT /v1/agent/service/register", service, at=host)
+    healthy_web = 'consul_health_instances{service="web", status="healthy"} == 1'
+    wait_for(lambda: seen.query(healthy_web), "the service is scraped", timeout_s=FIRES_S, every_s=1)
+    wait_for(lambda: not seen.alerts("pending", "firing"), "no alert at the start", timeout_s=FIRES_S, every_s=1)
+    start = time.monotonic()
+    seen.wait_for_new_scrapes()
+    counted = {
+        "consul_raft_state_candidate": "entering candidate state",
+        "consul_raft_state_leader": "entering leader state",
+    }
+    before = {name: logged(enrolled, text) for name, text in counted.items()}
+    assert set(counted) <= set(seen.counters())
+    series_before = {name: seen.query(name) for name in seen.counters()}
+
+    time.sleep(IDLE_S)
+    assert counters_that_fell(seen, start, allowed=0) == {}
+    vanished = {name: series.keys() - seen.query(name).keys() for name, series in series_before.items()}
+    assert {name: labels for name, labels in vanished.items() if labels} == {}
+
+    enrolled.restart_servers(Recipe("rolling-restart"))
+    seen.wait_for_new_scrapes()
+    seen.wait_for_new_scrapes()
+    assert counters_that_fell(seen, start, allowed=1) == {}
+    for name, text in counted.items():
+        happened = logged(enrolled, text) - before[name]
+        (increase,) = seen.query(f"sum(increase({name}{since(start)}))").values()
+        assert happened >= 1, "the restart transfers the leadership"
+        assert increase == pytest.approx(happened, rel=0.25), "Prometheus extrapolates to the ends of the range"
+    assert seen.query(f'count_over_time(ALERTS{{alertstate="firing"}}{since(start)})') == {}
+
+    host.run("systemctl stop web")
+    wait_for(lambda: seen.alerts("firing"), "the stopped service fires", timeout_s=FIRES_S, every_s=1)
+    assert seen.alerts("firing") == {"ConsulServiceDown"}
