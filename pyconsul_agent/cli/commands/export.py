@@ -44,6 +44,8 @@ class Export:
     files: dict[str, bytes] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     skipped: int = 0
+    spared: set[str] = field(default_factory=set)
+    """The paths of keys that exist, but are skipped for now. Their files are neither written nor removed."""
 
     def add(self, section: str, kind: str, files: dict[str, bytes]) -> None:
         """Add the files of a section, except those whose names cannot be written."""
@@ -110,6 +112,7 @@ def _add_keys(api: API, export: Export) -> None:
     for key, pair in stored.items():
         if reason := cluster.runtime_use(pair, expiring):
             export.skip(f"key {key}", reason)
+            export.spared.add(f"{KV}/{key}")
             continue
         values[key] = value_of(pair)
         if pair["Flags"]:
@@ -157,11 +160,17 @@ def _write(context: Context, directory: Directory, export: Export, *, is_partial
     """Write the files that differ, and remove those of settings that no longer exist. Raises OSError and Failure."""
     root = directory.root
     present = {f"{section}/{file.name}": file.data for section in SECTIONS for file in directory.files[section]}
-    outdated = sorted(present.keys() - export.files.keys())
+    outdated = sorted(present.keys() - export.files.keys() - export.spared)
     if is_partial and outdated:
         raise Failure(
             f"Error! Nothing was written: {printable(str(root / outdated[0]))} may belong to a setting that the token "
             "cannot read. Export to an empty directory."
+        )
+    if outdated and len(outdated) == len(present) and not context.on("force"):
+        raise Failure(
+            f"Error! Nothing was written: no file in {printable(str(root))} is named after a setting of this cluster, "
+            f"so the export would remove all of them, such as {printable(outdated[0])}. Check the directory and the "
+            "agent's address. To remove them, pass -force."
         )
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(root, INCOMPLETE, INCOMPLETE_TEXT)
@@ -172,6 +181,8 @@ def _write(context: Context, directory: Directory, export: Export, *, is_partial
         for name, data in export.files.items():
             if present.get(name) != data:
                 write_file(root, name, data)
+                if name in present:
+                    context.say(f"Replaced {printable(str(root / name))}")
             progress.add(1)
     (root / KV).mkdir(exist_ok=True)  # so that `apply` accepts the export of an empty cluster
     if not is_partial:
@@ -186,6 +197,7 @@ EXPORT = Command(
     run_export,
     (
         SERVER_FLAGS[0],
+        Flag("force", "bool", "Export even if that removes every file in the four directories."),
         Flag("partial", "bool", "Export what the token may read, instead of failing if it may not read everything."),
     ),
     groups="C",

@@ -20,6 +20,8 @@ TEMPORARY = ".pyconsul-export~"
 FILE_BYTES_MAX = 64 * 1024 * 1024
 DEPTH_MAX = 400
 DOCUMENT_SUFFIXES = (".hcl", ".json")
+KEEP_FILES = frozenset({".gitkeep", ".keep", ".gitignore"})
+"""The files with which people keep an empty directory in version control."""
 
 
 @dataclass(frozen=True)
@@ -111,9 +113,10 @@ def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[
         elif entry.is_dir() and name.count("/") >= DEPTH_MAX:
             found.errors.append(f"{shown}: the directories are nested too deeply")
         elif entry.is_dir():
+            inside = list(_files(found, section, Path(entry.path), f"{name}/"))
             if section == KV and not prefix:
-                found.key_prefixes.append(f"{name}/")
-            yield from _files(found, section, Path(entry.path), f"{name}/")
+                _add_key_prefix(found, entry, has_keys=bool(inside))
+            yield from inside
         elif not entry.is_file():
             found.errors.append(f"{shown}: this is not a regular file")
         elif section != KV and not is_document:
@@ -123,6 +126,19 @@ def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[
             found.errors.append(f"{shown}: the file is larger than {FILE_BYTES_MAX >> 20} MiB")
         else:
             yield File(name, shown, Path(entry.path).read_bytes())
+
+
+def _add_key_prefix(found: Directory, entry: os.DirEntry[str], *, has_keys: bool) -> None:
+    """Count a directory in `kv/` as a prefix, unless it only has leftovers.
+
+    When a commit removes a directory, git leaves it in place for an untracked file such as `.DS_Store` or `color~`.
+    Pruning it would delete all keys of that prefix, but only from this one checkout.
+    """
+    names = () if has_keys else [name for _, _, files in os.walk(entry.path) for name in files]
+    if names and not KEEP_FILES.intersection(names):
+        found.notes.append(f"Ignored {_shown(entry)}: it has only ignored files. Add .gitkeep to prune this prefix")
+    else:
+        found.key_prefixes.append(f"{entry.name}/")
 
 
 def write_file(root: Path, name: str, data: bytes) -> None:

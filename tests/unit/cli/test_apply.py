@@ -234,3 +234,29 @@ def test_a_missing_token_is_named(site, command, key):
     site.write({f"kv/{key}": "v"})
     code, _, err = site.run(command, site.root, token="")
     assert code == 1 and "No token was given" in err
+
+
+def test_export_does_not_empty_a_directory_that_has_nothing_of_this_cluster(site):
+    foreign = {"kv/store.go": b"package kv", "policies/vault.hcl": b'path "secret/*" {}'}
+    site.write(foreign)
+    site.put("app/a")
+    code, _, err = site.run("export", site.root)
+    assert (code, files_in(site.root)) == (1, foreign) and "would remove all of them" in err
+    assert site.run("export", "-force", site.root)[0] == 0
+    assert files_in(site.root) == {"kv/app/a": b"v"}
+
+
+def test_export_keeps_the_file_of_a_key_that_expires_for_now_and_names_replaced_files(site):
+    site.write({"kv/app/debug": "off", "kv/app/a": "edited"})
+    site.put("app/a")
+    site.agent.client.kv.put("app/debug", "on", expire_after="1h", token=ROOT)
+    code, out, _ = site.run("export", site.root)
+    assert (code, files_in(site.root)) == (0, {"kv/app/debug": b"off", "kv/app/a": b"v"})
+    assert f"Replaced {site.root}/kv/app/a\n" in out
+
+
+def test_a_directory_with_only_leftovers_prunes_nothing(site):
+    site.put("moved/a", "emptied/a")
+    site.write({"kv/moved/.DS_Store": "", "kv/moved/sub/a~": "", "kv/emptied/.gitkeep": ""})
+    code, _, err = site.apply("-prune")
+    assert (code, set(site.keys())) == (0, {"moved/a"}) and "kv/moved: it has only ignored files" in err
