@@ -6,8 +6,10 @@ from collections.abc import Sequence
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.health import Health
 from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
@@ -50,6 +52,8 @@ def _show(context: Context, node: str) -> int:
     failed = "Error getting checks"
     if node:
         checks = {each["CheckID"]: each for each in read_listing(context, failed, call(Health.node_checks, node)) or ()}
+        if not checks and not (context.api().read(failed, call(Catalog.node, node)) or {}).get("Node"):
+            return context.complain(f"There is no node {quote(node)} in the catalog, or ACLs hide it from this token")
     else:
         node = context.api().read("Error querying Consul agent", call(LocalAgent.info))["Config"]["NodeName"]
         checks = context.api().read(failed, call(LocalAgent.checks)) or {}
@@ -62,8 +66,9 @@ def _show(context: Context, node: str) -> int:
         context.say_json(rows)
         return 0
     for row in rows:
-        subject = f"Service:\n  ID:     {row['ServiceID']}" if row["ServiceID"] else f"Node:\n  Name:   {node}"
-        context.say(f"{subject}\n  Reason: {row['Reason']}\n")
+        service_id = printable(row["ServiceID"])
+        subject = f"Service:\n  ID:     {service_id}" if service_id else f"Node:\n  Name:   {printable(node)}"
+        context.say(f"{subject}\n  Reason: {printable(row['Reason'])}\n")
     return 0
 
 

@@ -69,6 +69,18 @@ def test_an_empty_or_unknown_name_drains_nothing(agent, line):
     assert failing(agent) == (0, [])
 
 
+def test_an_unknown_node_is_not_shown_as_free_of_maintenance(agent):
+    code, out, err = run(agent, "maint", "-node=n9", "-format=json")
+    assert (code, out) == (1, "") and 'no node "n9"' in err
+
+
+def test_a_reason_for_maintenance_cannot_control_the_terminal(agent):
+    run(agent, "maint", "-enable", "-node=n1", "-reason=a\x1b[2Jb")
+    shown = run(agent, "maint", "-node=n1")[1]
+    run(agent, "maint", "-disable", "-node=n1")
+    assert "Reason: a\\x1b[2Jb\n" in shown
+
+
 def test_deregistering_an_unknown_service_does_not_claim_success(agent):
     _, out, err = run(agent, "services", "deregister", "-id=nope")
     assert out == "" and "nope" in err
